@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use curve_wire::proto::CheckNamespaceRequest;
+use curve_api::proto::CheckNamespaceRequest;
 use thiserror::Error;
 
 use crate::capability::Sharing;

@@ -4,8 +4,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use curve_api::file::is_snapshot_name;
 use curve_types::{ClusterId, HANDLE_VERSION, ParseNameError, VolumeId, require_canonical};
-use curve_wire::file::is_snapshot_name;
 
 use crate::error::CsiError;
 use crate::volumes::Directory;

@@ -23,7 +23,7 @@ use async_trait::async_trait;
 use csi_proto::csi::v1::node_server::Node;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as Capability;
 use csi_proto::csi::v1::{self as csi, NodeServiceCapability, node_service_capability};
-use curve_wire::proto::CheckNamespaceRequest;
+use curve_api::proto::CheckNamespaceRequest;
 use tonic::{Request, Response, Status};
 
 use crate::attachments::{AttachService, Attachment};

@@ -8,8 +8,8 @@ pub mod snapshot_reader;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use curve_api::proto::{LocalPlacement, PoolMove};
 use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId, VolumeLimits};
-use curve_wire::proto::{LocalPlacement, PoolMove};
 use thiserror::Error;
 
 use self::snapshot_reader::SnapshotReader;
@@ -141,7 +141,7 @@ impl Directory {
 
     /// The path under which the MDS knows its claim, if it is a view.
     fn view_path(&self) -> String {
-        curve_wire::claims::path_of(Some(&crate::names::view(&self.name)), "/")
+        curve_api::claims::path_of(Some(&crate::names::view(&self.name)), "/")
     }
 }
 

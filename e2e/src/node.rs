@@ -7,8 +7,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use curve_wire::proto::agent_client::AgentClient;
-use curve_wire::proto::{
+use curve_api::proto::agent_client::AgentClient;
+use curve_api::proto::{
     DetachBlockRequest, ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest,
 };
 use nix::sys::signal::{Signal, kill};

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Result, bail};
-use curve_wire::file::{BATCH_MUTATIONS_MAX, LEASE};
+use curve_api::file::{BATCH_MUTATIONS_MAX, LEASE};
 
 use crate::playground::{Frozen, Playground};
 use crate::wait;

@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use curve_api::proto::{Bucket, ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
+use curve_api::proto::{CopysetStatus, Nodes, RestoreFileSystemRequest, StandbyRecord, Volume};
+use curve_api::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
-use curve_wire::proto::{Bucket, ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
-use curve_wire::proto::{CopysetStatus, Nodes, RestoreFileSystemRequest, StandbyRecord, Volume};
-use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
 
 /// Deadline for one MDS call. After a timeout, the next reconciliation retries.

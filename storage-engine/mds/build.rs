@@ -2,8 +2,8 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
-    println!("cargo::rerun-if-changed=../wire/proto");
-    let descriptors = protox::compile(["log.proto"], ["proto", "../wire/proto"])?;
+    println!("cargo::rerun-if-changed=../api/proto");
+    let descriptors = protox::compile(["log.proto"], ["proto", "../api/proto", "../wire/proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
@@ -13,7 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".curve.mds.v0.CreateVolume.then_move")
         .boxed(".curve.mds.v0.ChangePolicy.change")
         .boxed(".curve.mds.v0.ChangePolicy.source")
-        .extern_path(".curve.v1", "::curve_wire::proto")
+        .extern_path(".curve.v1", "::curve_api::proto")
         .compile_fds(descriptors)?;
     Ok(())
 }

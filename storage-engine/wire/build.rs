@@ -1,9 +1,8 @@
-//! Compiles the control-plane protos with a pure-Rust protobuf compiler: no protoc needed.
+//! Compiles the settings of connections with a pure-Rust protobuf compiler.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let files = ["curve/mds.proto", "curve/claims.proto", "curve/agent.proto", "curve/fs.proto"];
-    let descriptors = protox::compile(files, ["proto"])?;
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    let descriptors = protox::compile(["curve/transport.proto"], ["proto"])?;
+    tonic_prost_build::configure().compile_fds(descriptors)?;
     Ok(())
 }

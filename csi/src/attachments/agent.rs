@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use curve_wire::proto;
-use curve_wire::proto::agent_client::AgentClient;
+use curve_api::proto;
+use curve_api::proto::agent_client::AgentClient;
 use curve_wire::staging_lock::StagingLock;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};

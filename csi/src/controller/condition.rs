@@ -2,7 +2,7 @@
 //! pool, so it shares the pool's health. A local one depends on its own disk.
 
 use csi_proto::csi::v1::VolumeCondition;
-use curve_wire::proto::{LocalPlacement, LocalState};
+use curve_api::proto::{LocalPlacement, LocalState};
 
 use super::Context;
 use crate::clusters::Cluster;

@@ -2,9 +2,9 @@
 //! takes a claim's source only from its own namespace, so both sides agree through annotations.
 
 use csi_proto::csi::v1::CreateVolumeRequest;
+use curve_api::policy::DEFAULT_TENANT;
 use curve_client::Owners;
 use curve_types::{ANNOTATION_SHARED_SNAPSHOT, VolumeId};
-use curve_wire::policy::DEFAULT_TENANT;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, ResourceExt};
 

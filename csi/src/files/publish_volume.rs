@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use csi_proto::csi::v1::{NodePublishVolumeRequest, NodePublishVolumeResponse};
-use curve_wire::proto::CheckNamespaceRequest;
+use curve_api::proto::CheckNamespaceRequest;
 
 use super::node::Context;
 use super::staging::Staged;

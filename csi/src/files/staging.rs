@@ -58,7 +58,7 @@ impl Staged {
             }
         };
         let path =
-            curve_wire::claims::path_of(context.get(SNAPSHOT).map(String::as_str), &directory);
+            curve_api::claims::path_of(context.get(SNAPSHOT).map(String::as_str), &directory);
         Ok(Self { volume: volume_id.to_owned(), place, directory, path, single_node, wanted })
     }
 

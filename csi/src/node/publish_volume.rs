@@ -7,7 +7,7 @@ use std::sync::Arc;
 use csi_proto::csi::v1::{
     NodePublishVolumeRequest, NodePublishVolumeResponse, NodeStageVolumeRequest,
 };
-use curve_wire::proto::CheckNamespaceRequest;
+use curve_api::proto::CheckNamespaceRequest;
 
 use super::mount_options::MountOptions;
 use super::mounts::{self, DeviceNumber, Mount, MountPoint, MountTable};

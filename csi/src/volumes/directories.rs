@@ -3,10 +3,10 @@
 mod snapshots;
 
 use bytes::Bytes;
+use curve_api::proto::{MakeFile, SetQuota};
 use curve_client::{BlockError, MdsClient};
 use curve_fs::{FsError, MetadataClient, resized_inodes_max};
 use curve_types::{Ino, VolumeId};
-use curve_wire::proto::{MakeFile, SetQuota};
 use nix::libc;
 
 use super::mds::error;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use curve_api::proto;
+use curve_api::proto::update_path_request::Change;
 use curve_client::{CreateVolume, MdsClient, MdsError, MdsErrorKind, VolumeBy};
 use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId};
-use curve_wire::proto;
-use curve_wire::proto::update_path_request::Change;
 use tokio::time::timeout;
 
 use super::directories::Attached;

@@ -19,6 +19,7 @@ use csi_proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume,
 use csi_proto::csi::v1::{
     CapacityRange, ControllerPublishVolumeRequest, CreateVolumeRequest, VolumeCapability,
 };
+use curve_api::proto::CheckNamespaceRequest;
 use curve_csi::attachments::{AttachError, AttachService, Attachment, DeviceOptions, FileMount};
 use curve_csi::capability::Sharing;
 use curve_csi::clusters::{Clusters, Connection, ConnectionSource, SourceError};
@@ -42,7 +43,6 @@ use curve_csi::volumes::{
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER};
 use curve_types::{ClusterId, LimitsChange, VolumeId, VolumeLimits};
 use curve_wire::pki::Identity;
-use curve_wire::proto::CheckNamespaceRequest;
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint, Server};
 
@@ -316,7 +316,7 @@ impl VolumeService for MemoryMds {
             return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
         }
         self.with(id, |volume| {
-            let moving = curve_wire::proto::PoolMove {
+            let moving = curve_api::proto::PoolMove {
                 pool: pool.to_owned(),
                 round: 1,
                 ..Default::default()

@@ -11,14 +11,14 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use curve_api::proto::agent_client::AgentClient;
+use curve_api::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest};
 use curve_e2e::length::short_or_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::node::{Node, Process};
 use curve_e2e::playground::{Directory, Playground, binary, run};
 use curve_e2e::uncommitted::Uncommitted;
 use curve_e2e::wait;
-use curve_wire::proto::agent_client::AgentClient;
-use curve_wire::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::runtime::Runtime;

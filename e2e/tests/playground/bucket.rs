@@ -9,15 +9,15 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use curve_api::file::mutation;
+use curve_api::file::{INLINE_LEN_MAX, RESERVATION_TTL};
+use curve_api::proto::{ForgetBlocks, ReserveBlocks};
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::noise;
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::mutation;
-use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL};
-use curve_wire::proto::{ForgetBlocks, ReserveBlocks};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};

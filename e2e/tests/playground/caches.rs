@@ -8,15 +8,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_api::file::BATCH_MUTATIONS_MAX;
+use curve_api::file::mutation::{self, Mutation};
+use curve_api::proto::MakeFile;
 use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground, memory_peak, run};
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::file::mutation::{self, Mutation};
 use curve_wire::pki::Role;
-use curve_wire::proto::MakeFile;
 use futures::{StreamExt, TryStreamExt, stream};
 use nix::libc::S_IFREG;
 use nix::unistd::Pid;

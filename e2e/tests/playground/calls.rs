@@ -12,13 +12,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use curve_api::file::{ENTRIES_MAX, LEASE};
 use curve_e2e::journey::Journey;
 use curve_e2e::mount::{Mount, fence_only_mount};
 use curve_e2e::playground::{Directory, Frozen, Playground, Running, run};
 use curve_e2e::uncommitted::{Uncommitted, make_files};
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::{ENTRIES_MAX, LEASE};
 use nix::fcntl::{AT_FDCWD, FallocateFlags, FcntlArg, RenameFlags, fallocate, fcntl, renameat2};
 use nix::libc;
 use nix::mount::{MntFlags, umount2};

@@ -2,11 +2,11 @@
 //! claims as the operator would.
 
 use anyhow::{Result, ensure};
+use curve_api::proto::{Reference, References, VolumeClaim, VolumeClaims};
 use curve_e2e::metrics::scrape;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_wire::pki::Role;
-use curve_wire::proto::{Reference, References, VolumeClaim, VolumeClaims};
 
 const WEB_METRICS: &str = "127.0.0.1:19061";
 const ALL_METRICS: &str = "127.0.0.1:19062";

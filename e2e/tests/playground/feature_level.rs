@@ -1,9 +1,9 @@
 //! Holding and releasing the feature level from the command line.
 
 use anyhow::{Context, Result, ensure};
+use curve_api::feature_level::SUPPORTED;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
-use curve_wire::feature_level::SUPPORTED;
 use serde_json::Value;
 
 /// Waits until every member has reported its version, and the level is `level`.

@@ -4,12 +4,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Result, ensure};
+use curve_api::file::mutation;
+use curve_api::proto::{RemoveFile, RepairInode};
 use curve_client::Files;
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_types::Ino;
-use curve_wire::file::mutation;
-use curve_wire::proto::{RemoveFile, RepairInode};
 use tokio::runtime::Runtime;
 
 const ROOT: Ino = Ino::ROOT;

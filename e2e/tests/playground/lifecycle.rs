@@ -5,12 +5,12 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::DataPolicy;
 use curve_e2e::journey::Journey;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
 use curve_e2e::wait;
-use curve_wire::proto::DataPolicy;
 use tokio::runtime::Runtime;
 
 const MOVES: &str = r#"

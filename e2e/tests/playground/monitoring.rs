@@ -7,11 +7,11 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use curve_api::proto::VolumeClaim;
 use curve_e2e::manual;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, Running};
 use curve_e2e::prometheus::Prometheus;
-use curve_wire::proto::VolumeClaim;
 use serde_json::{Value, json};
 
 const EXPORT_METRICS: &str = "127.0.0.1:19041";
@@ -57,7 +57,7 @@ fn start_volume(playground: &Playground, claim: &str) -> Result<[Running; 2]> {
             name: claim.into(),
             ..VolumeClaim::default()
         };
-        let claims = curve_wire::proto::VolumeClaims { claims: vec![claim], ..Default::default() };
+        let claims = curve_api::proto::VolumeClaims { claims: vec![claim], ..Default::default() };
         anyhow::Ok(mds.set_claims(&claims).await.into_iter().collect::<Result<(), _>>()?)
     })?;
     let socket = playground.dir().join("nbd");

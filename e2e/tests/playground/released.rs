@@ -17,11 +17,11 @@ mod unmigrated;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use curve_api::feature_level::SUPPORTED;
 use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
-use curve_wire::feature_level::SUPPORTED;
 use xtask::paths::Paths;
 use xtask::release::{self, Release, V0_1, V0_2, V0_3, V0_4};
 

@@ -5,10 +5,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use curve_api::file::FILL_TIMEOUT;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system};
-use curve_wire::file::FILL_TIMEOUT;
 use xtask::slow_s3::SlowS3;
 
 struct Rig {

@@ -7,12 +7,12 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use curve_api::file::query;
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::node::Node;
 use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::uncommitted::make_files;
 use curve_types::Ino;
-use curve_wire::file::query;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::signal::Signal;
 use tokio::runtime::Runtime;

@@ -8,13 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use curve_api::proto::{CheckNamespaceRequest, owner};
 use curve_client::{
     AttachOptions, BlockDevice, ClientConfig, CreateVolume, MdsClient, MdsErrorKind, Volume,
 };
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_types::VolumeId;
-use curve_wire::proto::{CheckNamespaceRequest, owner};
 use tokio::runtime::Runtime;
 
 const SETUP: &str = "

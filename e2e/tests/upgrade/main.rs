@@ -6,8 +6,8 @@ mod installation;
 mod volumes;
 
 use anyhow::{Result, ensure};
+use curve_api::feature_level::SUPPORTED;
 use curve_e2e::{engine, kubectl};
-use curve_wire::feature_level::SUPPORTED;
 use xtask::release::LATEST;
 
 use self::installation::{Installation, Manual};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use curve_api::claims::path_of;
+use curve_api::proto::{References, VolumeClaim, VolumeClaims};
 use curve_types::{ByteSize, VolumeId};
-use curve_wire::claims::path_of;
-use curve_wire::proto::{References, VolumeClaim, VolumeClaims};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::ResourceExt;
 

@@ -5,8 +5,8 @@
 //! All state is in the StatefulSets. That of the MDS is scaled first, which ends new attachments and
 //! records the decision. `ANNOTATION_IMAGE` marks those that have been applied since.
 
-use curve_wire::feature_level::FLOOR;
-use curve_wire::proto::Health;
+use curve_api::feature_level::FLOOR;
+use curve_api::proto::Health;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};

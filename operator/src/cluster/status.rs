@@ -7,7 +7,7 @@ mod events;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use curve_wire::proto::{ClusterStatus, Health, PoolStatus};
+use curve_api::proto::{ClusterStatus, Health, PoolStatus};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};

@@ -24,7 +24,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-use curve_wire::proto::ClusterStatus;
+use curve_api::proto::ClusterStatus;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -288,7 +288,7 @@ async fn scrubs_run_when_the_spec_says_and_a_refusal_is_shown() {
 
 #[tokio::test]
 async fn a_cluster_is_progressing_until_the_encryption_of_its_spec_is_in_effect() {
-    use curve_wire::proto::{EncryptionMode, EncryptionStatus};
+    use curve_api::proto::{EncryptionMode, EncryptionStatus};
     let harness = Harness::new(3);
     harness.reconcile().await;
     harness.start_pods();
@@ -482,7 +482,7 @@ async fn health_is_reported_while_the_cluster_cannot_be_reconciled() {
     let path = "/api/v1/namespaces/curve-system/secrets/curve-curve-demo-csi";
     harness.server.put(path, foreign);
     let mut lost = engine();
-    lost.health = curve_wire::proto::Health::Warn.into();
+    lost.health = curve_api::proto::Health::Warn.into();
     lost.devices[1].up = false;
     (lost.copysets_whole, lost.copysets_degraded) = (0, 8);
     harness.serve(lost);

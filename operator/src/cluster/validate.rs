@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use curve_api::feature_level::FLOOR;
 use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, parse_duration};
-use curve_wire::feature_level::FLOOR;
 use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use thiserror::Error;
 

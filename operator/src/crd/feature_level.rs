@@ -1,6 +1,6 @@
 //! The feature level of a CurveCluster, by its status.
 
-use curve_wire::feature_level::{FLOOR, Feature};
+use curve_api::feature_level::{FLOOR, Feature};
 
 use super::CurveCluster;
 

@@ -1,6 +1,6 @@
 //! `CurveImport` and `CurveExport`: files from the objects of a bucket, and objects from files.
 
-use curve_wire::policy::IMPORT_SNAPSHOTS_DEFAULT;
+use curve_api::policy::IMPORT_SNAPSHOTS_DEFAULT;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::{Reference, References};
 use curve_types::VolumeId;
-use curve_wire::proto::{Reference, References};
 use futures::StreamExt;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};

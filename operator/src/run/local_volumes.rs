@@ -6,8 +6,8 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use curve_api::proto::{ClusterStatus, LocalState, Volume};
 use curve_types::{LOCAL_VOLUME_LABEL_PREFIX, MOVE_ON_DRAIN, VolumeId};
-use curve_wire::proto::{ClusterStatus, LocalState, Volume};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};

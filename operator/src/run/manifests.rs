@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use curve_wire::proto::{Manifest, SaveManifestsRequest};
+use curve_api::proto::{Manifest, SaveManifestsRequest};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use kube::ResourceExt;
 use kube::api::ObjectMeta;

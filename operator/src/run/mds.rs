@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use curve_api::proto::{self, ClusterStatus, Duty, SetQuota, VolumeClaims};
+use curve_api::proto::{Tenant, TenantStatus, owner, policy_change};
 use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind, VolumeBy};
 use curve_fs::{FsError, MetadataClient};
 use curve_types::{ByteSize, Ino, VolumeId};
-use curve_wire::proto::{self, ClusterStatus, Duty, SetQuota, VolumeClaims};
-use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, CALL_TIMEOUT, ClusterApi, Target};

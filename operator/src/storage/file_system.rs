@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::policy::{DEFAULT_TENANT, tenant_name};
+use curve_api::proto::FileSystem;
+use curve_api::proto::owner;
 use curve_client::FileStore;
 use curve_types::{DEFAULT_POOL, VolumeId};
-use curve_wire::policy::{DEFAULT_TENANT, tenant_name};
-use curve_wire::proto::FileSystem;
-use curve_wire::proto::owner;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use curve_api::proto::{ClusterStatus, HostRoom};
 use curve_types::ByteSize;
-use curve_wire::proto::{ClusterStatus, HostRoom};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use curve_wire::proto::{ClusterStatus, CopysetStatus, Health};
+use curve_api::proto::{ClusterStatus, CopysetStatus, Health};
 
 use crate::api::{ApiError, Target};
 use crate::context::Context;

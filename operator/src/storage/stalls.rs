@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::file::host_of;
+use curve_api::proto::{FileSystem, Session, Stall, Volume};
 use curve_client::FileStore;
-use curve_wire::file::host_of;
-use curve_wire::proto::{FileSystem, Session, Stall, Volume};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::runtime::reflector::Store;

@@ -6,8 +6,8 @@ mod plan;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::TenantStatus;
 use curve_wire::pki::Role;
-use curve_wire::proto::TenantStatus;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};

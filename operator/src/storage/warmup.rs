@@ -5,8 +5,8 @@ mod plan;
 
 use std::time::Duration;
 
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{FileSystem, WarmupProgress};
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{FileSystem, WarmupProgress};
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};

@@ -1,9 +1,9 @@
 //! Objects that tests start from.
 
-use curve_wire::pki::Identity;
-use curve_wire::proto::{
+use curve_api::proto::{
     ClusterStatus, DeviceStatus, FailureDomain, FeatureStatus, Health, MdsStatus, Pool, PoolStatus,
 };
+use curve_wire::pki::Identity;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};

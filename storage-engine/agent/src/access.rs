@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use curve_api::proto::CheckAccessRequest;
 use curve_client::{MdsClient, MdsError, MdsErrorKind};
-use curve_wire::proto::CheckAccessRequest;
 use parking_lot::Mutex;
 
 const REMEMBERED_MAX: usize = 4096;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use curve_api::proto;
 use curve_attach::DeviceError;
 use curve_attach::fuse_loop::FuseLoop;
 use curve_attach::nbd::{KernelNbd, NbdDriver};
@@ -14,7 +15,7 @@ use curve_client::{
     VolumeOptions,
 };
 use curve_types::{SessionId, VolumeId};
-use curve_wire::{proto, with_causes};
+use curve_wire::with_causes;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 

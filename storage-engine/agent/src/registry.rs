@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_api::proto;
 use curve_attach::{fuse, fuse_fs};
 use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystemMetrics};
 use curve_wire::telemetry::{Registry, on_scrape};
-use curve_wire::{proto, with_causes};
+use curve_wire::with_causes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;

@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use curve_api::proto::NodeReport;
 use curve_attach::fuse;
-use curve_wire::proto::NodeReport;
 use curve_wire::telemetry::Exposition;
 
 use crate::holder::{Held, Holder};

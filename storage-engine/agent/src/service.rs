@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
-use curve_wire::proto::agent_server::{Agent as AgentRpc, AgentServer};
-use curve_wire::proto::{AllocatedRange, ListAllocatedRequest, ListAllocatedResponse};
-use curve_wire::proto::{
+use curve_api::proto::agent_server::{Agent as AgentRpc, AgentServer};
+use curve_api::proto::{AllocatedRange, ListAllocatedRequest, ListAllocatedResponse};
+use curve_api::proto::{
     AttachBlockRequest, AttachBlockResponse, DetachBlockRequest, DetachBlockResponse,
     ListAttachmentsRequest, ListAttachmentsResponse, MountFilesRequest, MountFilesResponse,
     ResizeBlockRequest, ResizeBlockResponse, UnmountFilesRequest, UnmountFilesResponse,
 };
-use curve_wire::proto::{CheckAccessRequest, CheckAccessResponse};
+use curve_api::proto::{CheckAccessRequest, CheckAccessResponse};
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};

@@ -28,12 +28,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use curve_fs::FsError;
-use curve_types::Ino;
-use curve_wire::proto::{
+use curve_api::proto::{
     DirectoryEntry, FileAttributes, FileName, LinkFile, MakeFile, RemoveFile, SetAttributes,
     SetQuota, SetXattr, Slice,
 };
+use curve_fs::FsError;
+use curve_types::Ino;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 pub use self::catalog::{check_present, spare};

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use curve_wire::proto::{VolumeLimits, WrappedKey};
+use curve_api::proto::{VolumeLimits, WrappedKey};
 use prost::Message;
 use sha2::{Digest, Sha256};
 

@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::proto::{RetiredKeys, WrappedKey};
 use curve_bucket::BucketError;
 use curve_client::{DataKey, MdsErrorKind};
 use curve_crypto::UnitCipher;
-use curve_wire::proto::{RetiredKeys, WrappedKey};
 use parking_lot::Mutex;
 
 use crate::format::{Format, is_intact, seal, sha256, unseal};

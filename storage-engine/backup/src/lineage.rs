@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use curve_wire::proto::Origin;
+use curve_api::proto::Origin;
 
 use crate::{Backup, Manifest};
 

@@ -9,9 +9,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::Session;
 use curve_bucket::{Object, Objects};
 use curve_client::{MdsClient, MdsError};
-use curve_wire::proto::Session;
 use tokio::time::timeout;
 
 use crate::format::{random_run, short_hash};

@@ -8,11 +8,11 @@ use std::mem::take;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use curve_api::feature_level::Feature;
+use curve_api::policy::staging_volume;
+use curve_api::proto::{self, Origin, owner};
 use curve_client::{AttachOptions, BlockDevice, CreateVolume, MdsClient, MdsErrorKind, Volume};
 use curve_types::{ByteSize, SessionId, VolumeLimits};
-use curve_wire::feature_level::Feature;
-use curve_wire::policy::staging_volume;
-use curve_wire::proto::{self, Origin, owner};
 use futures::TryStreamExt;
 
 use crate::format::{Settings, short_hash};

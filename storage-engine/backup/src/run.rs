@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use curve_api::proto::LocalState;
 use curve_client::{MdsClient, VolumeBy};
-use curve_wire::proto::LocalState;
 use futures::future::join_all;
 use tokio::sync::{Semaphore, SemaphorePermit};
 

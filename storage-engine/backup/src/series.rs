@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use curve_api::proto::Origin;
 use curve_bucket::{BucketError, Object, Objects};
 use curve_client::MdsClient;
-use curve_wire::proto::Origin;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 

@@ -13,9 +13,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::Bucket;
 use curve_bucket::Objects;
 use curve_client::{MdsClient, MdsErrorKind};
-use curve_wire::proto::Bucket;
 use curve_wire::with_causes;
 use futures::StreamExt;
 use futures::future::join_all;

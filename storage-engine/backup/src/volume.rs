@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::proto;
 use curve_client::{
     AttachOptions, BlockDevice, BlockError, MdsClient, MdsError, MdsErrorKind, Volume, VolumeBy,
     VolumeOptions,
 };
 use curve_types::{ChunkIndex, VolumeId};
-use curve_wire::feature_level::Feature;
-use curve_wire::proto;
 
 use crate::format::{Intent, Settings, random_run};
 use crate::lineage::continues_since;

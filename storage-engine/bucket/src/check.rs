@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_types::VolumeId;
-use curve_wire::proto;
 use futures::TryStreamExt;
 use tokio::time::{Instant, timeout_at};
 

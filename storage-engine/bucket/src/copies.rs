@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::proto::{self, CopyObject, MetadataCopy};
 use curve_crypto::UnitCipher;
 use curve_types::VolumeId;
-use curve_wire::proto::{self, CopyObject, MetadataCopy};
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 

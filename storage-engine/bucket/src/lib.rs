@@ -28,8 +28,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_types::{CHUNK_SIZE, VolumeId};
-use curve_wire::proto;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::limit::LimitStore;

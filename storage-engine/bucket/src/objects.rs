@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_crypto::{Context, UnitCipher};
 use curve_types::ciphertext;
-use curve_wire::proto;
 use futures::{Stream, TryStreamExt};
 use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};

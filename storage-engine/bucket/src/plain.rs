@@ -13,8 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_types::Backoff;
-use curve_wire::{proto, with_causes};
+use curve_wire::with_causes;
 use futures::TryStreamExt;
 use http::header::{CONTENT_LENGTH, ETAG};
 use http::{HeaderMap, Method, StatusCode};

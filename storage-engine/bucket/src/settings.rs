@@ -3,8 +3,8 @@
 //! `object_store` panics on a malformed URL or header value, so it gets only validated settings.
 //! Stored settings are held to looser rules than new ones, because their objects already exist.
 
+use curve_api::proto::{self, BucketOptions, CredentialSource};
 use curve_wire::https::Trusted;
-use curve_wire::proto::{self, BucketOptions, CredentialSource};
 use object_store::path::Path;
 use reqwest::Url;
 

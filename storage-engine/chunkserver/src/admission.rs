@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::fill::{ReserveAccess, reserve};
+use curve_api::proto::DeviceFill;
 use curve_diskserver::CopysetSpace;
 use curve_store::{Group, Store, Usage};
 use curve_types::{BLOCK_SIZE, CopysetId, VolumeId};
 use curve_wire::chunk::{ChunkError, ChunkRange};
-use curve_wire::fill::{ReserveAccess, reserve};
-use curve_wire::proto::DeviceFill;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -5,9 +5,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::TableDigest;
 use curve_store::{Apply, CapturedTables, ChunkView, LogPosition};
 use curve_wire::chunk::DigestKind;
-use curve_wire::proto::TableDigest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

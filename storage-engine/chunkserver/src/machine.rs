@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use curve_api::feature_level::unknown_command;
 use curve_diskserver::CopysetState;
 use curve_raft::{Answer, SnapshotSink, SnapshotSource, Split, StateMachine, block_in_place};
 use curve_store::{Apply, ChunkView, CopyKind, LogPosition, StoreError};
 use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, ChunkReply, Command, encode_status};
-use curve_wire::feature_level::unknown_command;
 use parking_lot::RwLock;
 
 use self::snapshot::{Receiver, Sender};

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::{ScrubOrder, ScrubReport};
 use curve_raft::{GroupHandle, RaftHost, block_in_place, in_thread};
 use curve_store::{ChunkView, ContentDigest, Group, Store, StoreError};
 use curve_types::{BLOCK_SIZE, CopysetId};
 use curve_wire::chunk::{Command, PeerRead};
-use curve_wire::proto::{ScrubOrder, ScrubReport};
 use curve_wire::with_causes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use curve_api::proto::{LostBlock, ScrubOrder, ScrubReport};
 use curve_diskserver::{
     AddressBook, CopysetSpace, CopysetState, DiskServer, DiskServerError, DiskServerOptions,
     OpenDevice, shut_down,
@@ -16,7 +17,6 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::net::Listener;
-use curve_wire::proto::{LostBlock, ScrubOrder, ScrubReport};
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
 use parking_lot::RwLock;

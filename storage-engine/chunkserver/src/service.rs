@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::fill::ReserveAccess;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost};
 use curve_store::{BegunRead, Group, StoreError};
@@ -16,7 +17,6 @@ use curve_wire::chunk::{
     KIND_CHANGED_CHUNKS, KIND_CHANGES, KIND_PEER_READ, KIND_PROPOSE, KIND_READ, KIND_USAGE,
     PeerRead, Read, Usage, Writer, decode_reply, encode_status,
 };
-use curve_wire::fill::ReserveAccess;
 use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, Position};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Replier, Request, Service};

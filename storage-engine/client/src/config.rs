@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use curve_api::proto;
 use curve_wire::pki::PkiError;
-use curve_wire::proto;
 use curve_wire::tls::Certificates;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+use curve_api::proto;
 use curve_types::{ClusterId, Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
 use curve_wire::auth::{Credentials, Key, Principal};
-use curve_wire::proto;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::mds_admin_server::{MdsAdmin, MdsAdminServer};
+use curve_api::proto::*;
 use curve_client::{CreatePool, MdsClient, MdsErrorKind};
 use curve_testbed::script::{HOST, run};
 use curve_wire::pki::{Authority, Role};
-use curve_wire::proto::mds_admin_server::{MdsAdmin, MdsAdminServer};
-use curve_wire::proto::*;
 use curve_wire::{net, tls};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -26,36 +26,36 @@ struct Script {
 impl MdsAdmin for Script {
     async fn fence_node(
         &self,
-        _: Request<curve_wire::proto::FenceNodeRequest>,
-    ) -> Result<Response<curve_wire::proto::FenceNodeResponse>, Status> {
+        _: Request<curve_api::proto::FenceNodeRequest>,
+    ) -> Result<Response<curve_api::proto::FenceNodeResponse>, Status> {
         Err(Status::unimplemented("not scripted"))
     }
 
     async fn set_encryption(
         &self,
-        _: Request<curve_wire::proto::SetEncryptionRequest>,
-    ) -> Result<Response<curve_wire::proto::SetEncryptionResponse>, Status> {
+        _: Request<curve_api::proto::SetEncryptionRequest>,
+    ) -> Result<Response<curve_api::proto::SetEncryptionResponse>, Status> {
         Err(Status::unimplemented("not scripted"))
     }
 
     async fn set_nodes(
         &self,
-        _: Request<curve_wire::proto::Nodes>,
-    ) -> Result<Response<curve_wire::proto::SetNodesResponse>, Status> {
+        _: Request<curve_api::proto::Nodes>,
+    ) -> Result<Response<curve_api::proto::SetNodesResponse>, Status> {
         Err(Status::unimplemented("not scripted"))
     }
 
     async fn put_standby_record(
         &self,
-        _: Request<curve_wire::proto::PutStandbyRecordRequest>,
-    ) -> Result<Response<curve_wire::proto::PutStandbyRecordResponse>, Status> {
+        _: Request<curve_api::proto::PutStandbyRecordRequest>,
+    ) -> Result<Response<curve_api::proto::PutStandbyRecordResponse>, Status> {
         Err(Status::unimplemented("not scripted"))
     }
 
     async fn list_standby_records(
         &self,
-        _: Request<curve_wire::proto::ListStandbyRecordsRequest>,
-    ) -> Result<Response<curve_wire::proto::ListStandbyRecordsResponse>, Status> {
+        _: Request<curve_api::proto::ListStandbyRecordsRequest>,
+    ) -> Result<Response<curve_api::proto::ListStandbyRecordsResponse>, Status> {
         Err(Status::unimplemented("not scripted"))
     }
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use curve_wire::proto::{Bucket, CredentialSource};
+use curve_api::proto::{Bucket, CredentialSource};
 
 pub const SESSION_TOKEN: &str = "AWS_SESSION_TOKEN";
 
@@ -115,7 +115,7 @@ pub fn session_token() -> Option<String> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use curve_wire::proto::BucketOptions;
+    use curve_api::proto::BucketOptions;
 
     use super::*;
     use crate::command::fs::Verb;

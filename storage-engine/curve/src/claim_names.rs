@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail, ensure};
+use curve_api::claims::{is_within, path_of, split_path};
+use curve_api::proto::{ClaimReport, FileSnapshot};
 use curve_client::{MdsClient, VolumeBy};
 use curve_fs::MetadataClient;
-use curve_wire::claims::{is_within, path_of, split_path};
-use curve_wire::proto::{ClaimReport, FileSnapshot};
 
 use crate::node_name;
 
@@ -231,7 +231,7 @@ impl Labels {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{ClaimDetails, NamedSnapshot, VolumeClaim};
+    use curve_api::proto::{ClaimDetails, NamedSnapshot, VolumeClaim};
 
     use super::*;
 

@@ -4,9 +4,9 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::{CopysetScrub, CopysetStatus, Health, Scrubs, VolumeRef, volume_ref};
 use curve_client::MdsClient;
 use curve_types::METADATA_CLASS;
-use curve_wire::proto::{CopysetScrub, CopysetStatus, Health, Scrubs, VolumeRef, volume_ref};
 
 use crate::command::disk::DEAD_AFTER;
 use crate::command::scrub::{is_requested, total, wait_for_end};

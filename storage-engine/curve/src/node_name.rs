@@ -17,9 +17,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use curve_api::proto;
 use curve_client::{AttachOptions, MdsClient, Session};
 use curve_types::{SessionId, VolumeId};
-use curve_wire::proto;
 
 /// A client renews its session every 10 s.
 const SILENCE_MAX_MS: u64 = 12_000;

@@ -1,9 +1,9 @@
 //! Output formatting: tables, JSON and errors, all with control characters escaped.
 
 use anyhow::{Context, Result};
+use curve_api::proto::{IoRates, Stall};
 use curve_report::inventory::Entry;
 use curve_report::text::id_text;
-use curve_wire::proto::{IoRates, Stall};
 use curve_wire::terminal::{escape, escape_line};
 use serde_json::{Value, json};
 

@@ -1,8 +1,8 @@
 //! What to do about the problems in a cluster's status, most urgent first.
 
+use curve_api::proto::{ClusterStatus, DeviceStatus, Health};
 use curve_report::text::NAMES_SHOWN;
 use curve_types::abbreviate;
-use curve_wire::proto::{ClusterStatus, DeviceStatus, Health};
 
 pub struct Advice {
     pub text: String,

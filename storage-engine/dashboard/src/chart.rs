@@ -1,6 +1,6 @@
 //! A line chart of the recent reads and writes.
 
-use curve_wire::proto::IoRates;
+use curve_api::proto::IoRates;
 use maud::{Html, html};
 
 use crate::model::{HISTORY, Model};

@@ -5,10 +5,10 @@ use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use curve_api::proto::{Backlog, ClusterStatus, Health, IoRates};
 use curve_client::MdsClient;
 use curve_report::claims::{self, Namespace};
 use curve_report::inventory::{self, Entry};
-use curve_wire::proto::{Backlog, ClusterStatus, Health, IoRates};
 use parking_lot::Mutex;
 
 pub const HISTORY: Duration = Duration::from_secs(300);

@@ -1,8 +1,8 @@
 //! The dashboard's HTML. `maud` escapes every value, so names stay text.
 
+use curve_api::proto::{ClusterStatus, Health};
 use curve_report::text::{backlog_text, count_text, latency_text};
 use curve_types::ByteSize;
-use curve_wire::proto::{ClusterStatus, Health};
 use maud::{DOCTYPE, Html, html};
 
 use crate::advice::advise;

@@ -1,12 +1,12 @@
 //! The dashboard's tables of pools, servers, claims and volumes.
 
+use curve_api::proto::{ClusterStatus, DeviceStatus, Duty, PoolStatus};
 use curve_report::claims::{Claim, Figures, Namespace};
 use curve_report::inventory::Entry;
 use curve_report::text::{
     NAMES_SHOWN, age_text, count_text, disk_state, domain_name, health_name, latency_text,
 };
 use curve_types::{ByteSize, METADATA_CLASS, abbreviate};
-use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, PoolStatus};
 use maud::{Html, html};
 
 use crate::model::Model;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::feature_level::{Feature, check_cluster_level};
+use curve_api::proto::{Build, RegisterRequest, RegisterResponse};
 use curve_client::{MdsClient, MdsError, MdsErrorKind};
 use curve_raft::in_thread;
 use curve_store::raw::{self, Content};
@@ -20,9 +22,7 @@ use curve_store::{
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::auth::{Key, SharedKey};
 use curve_wire::encryption::Encryption;
-use curve_wire::feature_level::{Feature, check_cluster_level};
 use curve_wire::pki::Role;
-use curve_wire::proto::{Build, RegisterRequest, RegisterResponse};
 use thiserror::Error;
 
 use crate::DiskServerOptions;

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::proto::{
+    Build, DeviceMap, HeartbeatRequest, HeartbeatResponse, LogEnd, PendingGrowth, RegisterRequest,
+    ReplicaReport, ScrubReport,
+};
 use curve_client::{MdsClient, MdsErrorKind};
 use curve_raft::GroupReport;
 use curve_store::{Growth, Obstacle, StoreError};
 use curve_types::{BLOCK_SIZE, DeviceId, VolumeId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{
-    Build, DeviceMap, HeartbeatRequest, HeartbeatResponse, LogEnd, PendingGrowth, RegisterRequest,
-    ReplicaReport, ScrubReport,
-};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::device;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::{MdsCopy, RegisterRequest, RegisterResponse};
 use curve_client::{MdsClient, MdsError, MdsErrorKind};
 use curve_raft::{block_in_place, in_thread};
 use curve_store::{
@@ -16,7 +17,6 @@ use curve_store::{
     StoreOptions,
 };
 use curve_types::CopysetId;
-use curve_wire::proto::{MdsCopy, RegisterRequest, RegisterResponse};
 use curve_wire::with_causes;
 use parking_lot::Mutex;
 use prost::Message;

@@ -5,11 +5,11 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_raft::{GroupReport, HostError};
-use curve_types::{CopysetId, DeviceId};
-use curve_wire::proto::{
+use curve_api::proto::{
     ChangeMembership, DeviceFill, HostCopyset, RecoverReplica, ReplacedReplica, TransferLeader,
 };
+use curve_raft::{GroupReport, HostError};
+use curve_types::{CopysetId, DeviceId};
 use curve_wire::with_causes;
 use futures::future::join_all;
 use parking_lot::Mutex;

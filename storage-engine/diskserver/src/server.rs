@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::{LostBlock, RecordsDisk, ScrubOrder, ScrubReport};
 use curve_client::{MdsClient, MdsError};
 use curve_raft::{GroupReport, HostError, RaftHost};
 use curve_store::{Store, StoreError};
 use curve_types::CopysetId;
 use curve_wire::net::{self, Listener};
 use curve_wire::pki::PkiError;
-use curve_wire::proto::{LostBlock, RecordsDisk, ScrubOrder, ScrubReport};
 use curve_wire::telemetry::{Registry, serve_metrics};
 use curve_wire::tls::{Certificates, TlsError};
 use thiserror::Error;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::file::mutation::Response;
+use curve_api::file::{PARTITIONS_MAX, query};
+use curve_api::proto;
 use curve_client::{AttachOptions, BlockError, Files, MdsClient, Session, VolumeOptions};
 use curve_types::{Ino, SessionId, VolumeId};
-use curve_wire::file::mutation::Response;
-use curve_wire::file::{PARTITIONS_MAX, query};
-use curve_wire::proto;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;

@@ -13,12 +13,12 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use curve_api::file::MOVED_BLOCK;
+use curve_api::proto::{self, Slice, SourceObject};
 use curve_bucket::{Bucket, BucketMetrics, DiskCache, ImportedBlock};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session};
 use curve_crypto::Context;
 use curve_types::{CHUNK_SIZE, VolumeId, ciphertext};
-use curve_wire::file::MOVED_BLOCK;
-use curve_wire::proto::{self, Slice, SourceObject};
 use futures::future::{join_all, try_join_all};
 
 pub use self::cache_volume::{CACHE_TIMEOUT, CacheAttachment, CacheVolume, stored_len};

@@ -19,12 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::mutation::Kind;
+use curve_api::file::query::{self, FileMap, Page, ReadOnly, Renewal, Reply};
+use curve_api::file::{ENTRIES_MAX, LEASE};
+use curve_api::proto::{FileAttributes, Invalidation, ListDirectory, ReadFile, RenewLease, Slice};
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::mutation::Kind;
-use curve_wire::file::query::{self, FileMap, Page, ReadOnly, Renewal, Reply};
-use curve_wire::file::{ENTRIES_MAX, LEASE};
-use curve_wire::proto::{FileAttributes, Invalidation, ListDirectory, ReadFile, RenewLease, Slice};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 

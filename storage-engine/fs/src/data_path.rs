@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use curve_api::file::mutation::{self, Kind, Rewrites};
+use curve_api::file::query::{self, FileMap};
+use curve_api::file::{PARTITIONS_MAX, RESERVATION_TTL};
+use curve_api::proto::{CompactFile, FileSlices, PackFiles, ReadFile, ReserveBlocks, Slice};
 use curve_client::BlockError;
 use curve_client::clock::now;
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::file::mutation::{self, Kind, Rewrites};
-use curve_wire::file::query::{self, FileMap};
-use curve_wire::file::{PARTITIONS_MAX, RESERVATION_TTL};
-use curve_wire::proto::{CompactFile, FileSlices, PackFiles, ReadFile, ReserveBlocks, Slice};
 use futures::FutureExt;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};

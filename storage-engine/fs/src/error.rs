@@ -2,9 +2,9 @@
 
 use std::io;
 
+use curve_api::file::{mutation, query};
 use curve_bucket::BucketError;
 use curve_client::{BlockError, MdsError};
-use curve_wire::file::{mutation, query};
 use thiserror::Error;
 
 /// Why an operation failed.

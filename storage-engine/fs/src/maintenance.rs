@@ -21,8 +21,8 @@ mod warmup;
 
 use std::path::Path;
 
+use curve_api::proto::{Lifecycle, LifecycleRule, LifecycleRun};
 use curve_client::{MdsClient, VolumeBy};
-use curve_wire::proto::{Lifecycle, LifecycleRule, LifecycleRun};
 use futures::future::try_join_all;
 use futures::stream::BoxStream;
 

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use curve_wire::file::MOUNT_MEMORY_MIN;
+use curve_api::file::MOUNT_MEMORY_MIN;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::tasks::wait_until;
@@ -130,7 +130,7 @@ impl MemoryBudget {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::file::ENTRIES_MAX;
+    use curve_api::file::ENTRIES_MAX;
     use futures::FutureExt;
 
     use super::*;

@@ -41,15 +41,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::SNAPSHOT_NODE_INFIX;
+use curve_api::proto::{
+    self, DirectoryEntry, FileAttributes, LinkFile, ListDirectory, LockFile, MakeFile, RenameFile,
+    SetAttributes, SetXattr,
+};
 use curve_bucket::DiskCache;
 use curve_client::{BlockError, DirectoryMeter, MdsClient, VolumeBy, VolumeMetrics};
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::file::SNAPSHOT_NODE_INFIX;
-use curve_wire::proto::{
-    self, DirectoryEntry, FileAttributes, LinkFile, ListDirectory, LockFile, MakeFile, RenameFile,
-    SetAttributes, SetXattr,
-};
 use futures::TryFutureExt;
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -250,7 +250,7 @@ impl FileSystem {
     /// The metrics and rate limits for a mount of this directory.
     pub fn meter(&self, directory: &str, metrics: &VolumeMetrics) -> Arc<DirectoryMeter> {
         let snapshot = self.shared.attachment.snapshot.as_ref().map(|it| it.name.as_str());
-        self.shared.session.files.meter(&curve_wire::claims::path_of(snapshot, directory), metrics)
+        self.shared.session.files.meter(&curve_api::claims::path_of(snapshot, directory), metrics)
     }
 
     /// The memory budget for in-flight requests, which all mounts of the attachment share.

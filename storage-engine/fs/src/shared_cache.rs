@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::FILL_TIMEOUT;
+use curve_api::proto::{self, Slice};
 use curve_bucket::ImportedBlock;
-use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::proto::{self, Slice};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};

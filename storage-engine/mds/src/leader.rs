@@ -14,11 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::feature_level::Feature;
+use curve_api::proto;
 use curve_bucket::{Bucket, BucketError};
 use curve_types::{CopysetId, DeviceId, VolumeId};
 use curve_wire::chunk::Seal;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

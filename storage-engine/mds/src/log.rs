@@ -2,8 +2,8 @@
 //! bytes.
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_types::{ClusterId, DeviceId, VolumeId};
-use curve_wire::proto;
 use prost::Message;
 use sha2::{Digest, Sha256};
 

@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use curve_api::proto::PeerDescription;
 use curve_raft::{ChangeError, GroupReport, HostError, RaftHost};
 use curve_types::{ClusterId, CopysetId, DeviceId};
-use curve_wire::proto::PeerDescription;
 use tokio::time::Instant;
 use tonic::Status;
 

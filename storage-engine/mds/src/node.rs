@@ -20,10 +20,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_raft::{ProposeError, ReadError};
 use curve_types::{DeviceId, VolumeId};
 use curve_wire::encryption::Encryption;
-use curve_wire::proto;
 use parking_lot::RwLock;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;

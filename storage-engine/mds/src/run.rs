@@ -7,6 +7,18 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use curve_api::MDS_MEMBERS_HEADER;
+use curve_api::feature_level::{FLOOR, FLOOR_REMEDY};
+use curve_api::proto::mds_admin_server::MdsAdminServer;
+use curve_api::proto::mds_claims_server::MdsClaimsServer;
+use curve_api::proto::mds_device_server::MdsDeviceServer;
+use curve_api::proto::mds_file_system_server::MdsFileSystemServer;
+use curve_api::proto::mds_keys_server::MdsKeysServer;
+use curve_api::proto::mds_monitoring_server::MdsMonitoringServer;
+use curve_api::proto::mds_peer_server::MdsPeerServer;
+use curve_api::proto::mds_tenant_server::MdsTenantServer;
+use curve_api::proto::mds_topology_server::MdsTopologyServer;
+use curve_api::proto::mds_volume_server::MdsVolumeServer;
 use curve_raft::device::{
     DeviceState, Disk, FormatOptions, Growth, Store, StoreError, StoreOptions, erase, format,
     inspect, open_or_create, raw,
@@ -15,23 +27,11 @@ use curve_raft::{
     Factory, GroupHandle, HostError, HostOptions, RaftHost, StateMachine, Timing, in_thread,
 };
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
-use curve_wire::MDS_MEMBERS_HEADER;
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
-use curve_wire::feature_level::{FLOOR, FLOOR_REMEDY};
 use curve_wire::net::{self, Listener};
 use curve_wire::pki::{PkiError, Role};
 use curve_wire::private;
-use curve_wire::proto::mds_admin_server::MdsAdminServer;
-use curve_wire::proto::mds_claims_server::MdsClaimsServer;
-use curve_wire::proto::mds_device_server::MdsDeviceServer;
-use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
-use curve_wire::proto::mds_keys_server::MdsKeysServer;
-use curve_wire::proto::mds_monitoring_server::MdsMonitoringServer;
-use curve_wire::proto::mds_peer_server::MdsPeerServer;
-use curve_wire::proto::mds_tenant_server::MdsTenantServer;
-use curve_wire::proto::mds_topology_server::MdsTopologyServer;
-use curve_wire::proto::mds_volume_server::MdsVolumeServer;
 use curve_wire::rpc::{self, Replier, Request};
 use curve_wire::telemetry::{Registry, serve_metrics_and_json};
 use curve_wire::tls::{self, Certificates};

@@ -26,9 +26,9 @@ mod volume_reply;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::proto::{VolumeRef, volume_ref};
 use curve_types::VolumeId;
 use curve_wire::pki::Role;
-use curve_wire::proto::{VolumeRef, volume_ref};
 use tonic::Status;
 
 use crate::log::WireId;

@@ -58,9 +58,9 @@ mod volumes;
 mod wal_ends;
 mod zones;
 
+use curve_api::feature_level::Feature;
+use curve_api::proto::{EncryptionMode, Nodes, WrappedKey};
 use curve_types::ClusterId;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{EncryptionMode, Nodes, WrappedKey};
 
 use crate::log::ClusterKeySwitch;
 

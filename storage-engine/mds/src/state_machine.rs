@@ -6,13 +6,13 @@ use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use curve_api::feature_level::{SUPPORTED, unknown_command};
 use curve_raft::device::{Apply, LogPosition};
 use curve_raft::{
     ChangeError, GroupHandle, GroupReport, Leadership, ProposeError, RaftHost, ReadError,
     StateMachine,
 };
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::feature_level::{SUPPORTED, unknown_command};
 use prost::Message;
 use tokio::sync::watch;
 

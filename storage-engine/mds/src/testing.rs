@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_testbed::network::Name;
 use curve_wire::pki::Identity;
-use curve_wire::{proto, tls};
+use curve_wire::tls;
 use proptest::test_runner::{Config, RngSeed};
 use tonic::transport::Channel;
 

@@ -22,10 +22,10 @@ pub mod wipe_requests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
-use curve_wire::proto::{
+use curve_api::proto::{
     Build, EncryptionReport, IoRates, PendingGrowth, RecordsDisk, RecordsFill, ScrubReport,
 };
+use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
 
 use self::foreign_servers::ForeignServers;
 use self::latest_copy::Copies;
@@ -162,8 +162,8 @@ impl ObservedDevice {
         self.capacity > 0 && self.used >= self.share_of_capacity(percent)
     }
 
-    pub fn fill(&self) -> curve_wire::proto::DeviceFill {
-        curve_wire::proto::DeviceFill::of(self.capacity, self.used)
+    pub fn fill(&self) -> curve_api::proto::DeviceFill {
+        curve_api::proto::DeviceFill::of(self.capacity, self.used)
     }
 
     /// `Ample` for a chunkserver.
@@ -200,7 +200,7 @@ pub struct SoftState {
     pub wal_ends: BTreeMap<DeviceId, u64>,
     pub refused_wipes: BTreeMap<DeviceId, RefusedWipe>,
     /// As of the last round of `leader::key_rotation`.
-    pub keys: Option<curve_wire::proto::KeyStatus>,
+    pub keys: Option<curve_api::proto::KeyStatus>,
     /// When a new device last registered.
     pub devices_changed: Moment,
     /// Snapshots that this leader is taking. Any other unready snapshot is abandoned.

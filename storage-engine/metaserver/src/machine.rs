@@ -8,6 +8,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::feature_level::unknown_command;
+use curve_api::file::MUTATION_WINDOW;
+use curve_api::file::mutation::{Kind, Mutation, Response};
 use curve_diskserver::CopysetState;
 use curve_raft::{Answer, NotReady, SnapshotSink, SnapshotSource, StateMachine, block_in_place};
 use curve_store::{Apply, ChunkView, Install, LogPosition};
@@ -15,9 +18,6 @@ use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::chunk::{
     ChunkError, ChunkMessageError, ChunkReply, Command, DigestKind, Writer, encode_reply,
 };
-use curve_wire::feature_level::unknown_command;
-use curve_wire::file::MUTATION_WINDOW;
-use curve_wire::file::mutation::{Kind, Mutation, Response};
 
 use crate::leader::leases::{Footprint, Item, ReadTracker};
 use crate::replica::Replica;

@@ -6,8 +6,8 @@ pub mod key;
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::FileAttributes;
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 
 include!(concat!(env!("OUT_DIR"), "/curve.metaserver.v0.rs"));
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use curve_api::proto::{DeviceFill, RecordsDisk, ScrubOrder, ScrubReport};
 use curve_diskserver::{
     AddressBook, CopysetSpace, DiskServer, DiskServerError, DiskServerOptions, OpenDevice,
     shut_down,
@@ -25,7 +26,6 @@ use curve_types::{ByteSize, CopysetId, DeviceId, VolumeId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::net::Listener;
-use curve_wire::proto::{DeviceFill, RecordsDisk, ScrubOrder, ScrubReport};
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
 use curve_wire::telemetry::on_scrape;

@@ -14,6 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
+use curve_api::file::mutation::{self, Kind, Mutation};
+use curve_api::file::query::{self, LeaderUpdate, ReadOnly, Renewal, Reply};
+use curve_api::file::{
+    BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_PEER_RECORDS, KIND_QUERY, QueryRequest,
+};
+use curve_api::proto::RecordsFill;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost, in_thread};
 use curve_types::{ChunkKey, CopysetId, Ino, SessionId, VolumeId};
@@ -21,13 +27,7 @@ use curve_wire::auth::Principal;
 use curve_wire::chunk::{
     ChunkError, ChunkRange, Command, KIND_PROPOSE, Writer, decode_reply, encode_reply,
 };
-use curve_wire::file::mutation::{self, Kind, Mutation};
-use curve_wire::file::query::{self, LeaderUpdate, ReadOnly, Renewal, Reply};
-use curve_wire::file::{
-    BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_PEER_RECORDS, KIND_QUERY, QueryRequest,
-};
 use curve_wire::frame::Frame;
-use curve_wire::proto::RecordsFill;
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
 use parking_lot::RwLock;

@@ -30,9 +30,9 @@ pub mod purge;
 pub mod scope;
 pub mod view;
 
+use curve_api::file::SNAPSHOTS_MAX;
+use curve_api::proto::PrepareSnapshot;
 use curve_types::Ino;
-use curve_wire::file::SNAPSHOTS_MAX;
-use curve_wire::proto::PrepareSnapshot;
 
 use crate::ops::record_locks;
 use crate::ops::transaction::Transaction;

@@ -8,8 +8,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 
+use curve_api::proto::{RecordsDisk, RecordsFill};
 use curve_types::ByteSize;
-use curve_wire::proto::{RecordsDisk, RecordsFill};
 use curve_wire::telemetry::Exposition;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;

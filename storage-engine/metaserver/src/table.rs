@@ -34,9 +34,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use curve_api::file::MUTATION_WINDOW;
 use curve_types::{Epoch, Ino, SessionId, VolumeId};
 use curve_wire::chunk::Writer;
-use curve_wire::file::MUTATION_WINDOW;
 use fjall::{Readable, Snapshot};
 
 pub use self::digest::DigestScan;

@@ -22,7 +22,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use curve_wire::feature_level::FLOOR;
+use curve_api::feature_level::FLOOR;
 use curve_wire::private;
 use curve_wire::telemetry::{MetricsPort, Registry};
 use curve_wire::tls::Certificates;

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use curve_api::proto::{ClusterStatus, EncryptionMode, FailureDomain};
 use curve_bucket::Bucket;
 use curve_client::{ClientConfig, CreatePool, MdsClient, MdsErrorKind};
 use curve_report::text::id_text;
 use curve_types::REPLICAS_MIN;
-use curve_wire::proto::{ClusterStatus, EncryptionMode, FailureDomain};
 
 use crate::plan::Plan;
 use crate::s3::S3;
@@ -58,7 +58,7 @@ pub async fn wait(dir: &Path, plan: &Plan) -> Result<Found> {
 async fn check(mds: &MdsClient, plan: &Plan) -> Result<Found, String> {
     let status = mds.status().await.map_err(|error| error.to_string())?;
     let devices = devices(&status, plan)?;
-    let name = |pool: &curve_wire::proto::PoolStatus| pool.pool.clone().unwrap_or_default().name;
+    let name = |pool: &curve_api::proto::PoolStatus| pool.pool.clone().unwrap_or_default().name;
     let Some(pool) = status.pools.iter().find(|pool| name(pool) == POOL) else {
         create_pool(mds).await?;
         return Err("the default pool is being created".to_owned());

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use anyhow::Result;
 use bytes::Bytes;
+use curve_api::proto::{ClaimDetails, IoRates, VolumeClaim};
 use curve_client::MdsClient;
-use curve_wire::proto::{ClaimDetails, IoRates, VolumeClaim};
 
 /// The figures of one claim, or the sums of several.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use curve_api::proto::{self, IoRates};
 use curve_client::MdsClient;
-use curve_wire::proto::{self, IoRates};
 
 /// A volume or a file system.
 #[derive(Clone, Default)]

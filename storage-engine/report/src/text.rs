@@ -1,7 +1,7 @@
 //! Numbers, IDs and states as users read them.
 
+use curve_api::proto::{Backlog, DeviceStatus, Duty, FailureDomain, Health};
 use curve_types::ByteSize;
-use curve_wire::proto::{Backlog, DeviceStatus, Duty, FailureDomain, Health};
 
 /// Names that a table cell shows before it counts the rest.
 pub const NAMES_SHOWN: usize = 2;

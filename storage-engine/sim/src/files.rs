@@ -32,9 +32,9 @@ mod world;
 use std::rc::Rc;
 use std::time::Duration;
 
+use curve_api::file::RESERVATION_TTL;
 use curve_testbed::hosts::Hosts;
 use curve_testbed::network::Name;
-use curve_wire::file::RESERVATION_TTL;
 
 use self::agent::Node;
 use self::faults::FileFaults;

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use curve_api::proto::{ClusterStatus, Health};
 use curve_client::{AttachOptions, CreateVolume, FileStore, MdsClient, Volume};
 use curve_diskserver::{DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_mds::{MdsOptions, OUT_AFTER_DEFAULT};
@@ -17,7 +18,6 @@ use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_types::{StripeUnit, VolumeLimits};
 use curve_wire::pki::Role;
-use curve_wire::proto::{ClusterStatus, Health};
 use futures::FutureExt;
 use tokio::sync::oneshot;
 

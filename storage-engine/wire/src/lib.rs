@@ -1,6 +1,6 @@
-//! Protocols and authentication between Curve processes.
+//! Connections and authentication between Curve processes.
 //!
-//! Control plane: protobuf over tonic with mutual TLS (`proto`, `tls`, `pki`). Data plane: frames
+//! Control plane: mutual TLS for tonic (`tls`, `pki`); `curve-api` has its messages. Data plane: frames
 //! over TCP (`frame`, `chunk`) on connections authenticated by a key handshake (`auth`, `rpc`),
 //! optionally inside TLS (`encryption`). Both run over `net`. `telemetry` serves metrics and sets up
 //! logs, the same for every process, and so are `https`, `input`, `private` and `terminal`.
@@ -9,24 +9,16 @@
 pub mod auth;
 mod causes;
 pub mod chunk;
-pub mod claims;
 pub mod descriptors;
 pub mod encryption;
-pub mod feature_level;
-pub mod file;
-pub mod fill;
 pub mod follower_read;
 pub mod frame;
 pub mod https;
 pub mod input;
-mod limits;
 pub mod net;
 pub mod nodes;
 pub mod pki;
-pub mod policy;
-mod pool_move;
 pub mod private;
-mod rates;
 pub mod rpc;
 pub mod staging_lock;
 pub mod telemetry;
@@ -35,7 +27,7 @@ pub mod tls;
 
 pub use causes::with_causes;
 
-/// Generated from `proto/curve/*.proto`.
+/// Generated from `proto/curve/transport.proto`.
 pub mod proto {
     #![expect(
         clippy::all,
@@ -44,6 +36,3 @@ pub mod proto {
     )]
     tonic::include_proto!("curve.v1");
 }
-
-/// Header of every MDS response: `HOST:PORT` of all members, separated by commas.
-pub const MDS_MEMBERS_HEADER: &str = "curve-mds-members";

@@ -3,11 +3,11 @@
 //! A writable volume is a clone. A read-only one is a *view*: it has no directory, but is one more
 //! name of the snapshot, which therefore outlives its VolumeSnapshot. Every step is idempotent.
 
+use curve_api::file::COPY_SNAPSHOT_PREFIX;
+use curve_api::proto::{FileQuota, FileSnapshot};
 use curve_client::{BlockError, MdsClient};
 use curve_fs::{CloneRequest, FsError, MetadataClient, SnapshotError};
 use curve_types::{ByteSize, Ino, VolumeId};
-use curve_wire::file::COPY_SNAPSHOT_PREFIX;
-use curve_wire::proto::{FileQuota, FileSnapshot};
 use nix::libc;
 
 use super::{Attached, PARENT_PERMISSIONS, to_volume_error};

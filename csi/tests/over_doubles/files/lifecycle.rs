@@ -13,6 +13,7 @@ use csi_proto::csi::v1::node_server::Node as _;
 use csi_proto::csi::v1::volume_capability::AccessType;
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_proto::csi::v1::{self as csi, Volume, VolumeCapability};
+use curve_api::proto::CheckNamespaceRequest;
 use curve_csi::attachments::{AttachError, AttachService, Attachment, FileMount};
 use curve_csi::capability::Sharing;
 use curve_csi::files::node::NodeService;
@@ -21,7 +22,6 @@ use curve_csi::node::mounts::{self, MountTable};
 use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
 use curve_types::VolumeId;
-use curve_wire::proto::CheckNamespaceRequest;
 use parking_lot::Mutex;
 use tonic::{Code, Request, Status};
 

@@ -6,11 +6,11 @@ use std::os::unix::fs::{FileExt, PermissionsExt, chown, symlink};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use curve_api::feature_level::FLOOR;
 use curve_e2e::mount::Mount;
 use curve_e2e::node::Node;
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::uncommitted::{Uncommitted, make_files};
-use curve_wire::feature_level::FLOOR;
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;

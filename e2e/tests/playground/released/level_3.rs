@@ -4,14 +4,14 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::update_path_request::Change;
+use curve_api::proto::{ListedNode, Nodes, VolumeClaim, VolumeClaims, VolumeLimits};
 use curve_client::{ClientConfig, MdsClient};
 use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_types::VolumeId;
 use curve_wire::pki::{Authority, Role};
-use curve_wire::proto::update_path_request::Change;
-use curve_wire::proto::{ListedNode, Nodes, VolumeClaim, VolumeClaims, VolumeLimits};
 use curve_wire::tls::Certificates;
 use tokio::runtime::Runtime;
 

@@ -74,11 +74,9 @@ pub fn stop_in_the_last_round(playground: &Playground) -> Result<Frozen> {
 
 /// The restarted cluster must finish the interrupted move by itself.
 pub fn wait_for_the_end(playground: &Playground) -> Result<()> {
-    wait::until("the interrupted move to end", Duration::from_secs(120), || {
-        match ask(playground, "volume show moving") {
-            Ok(shown) if shown["pool"] == "other" && shown["move"].is_null() => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    wait::until("the interrupted move to end", || match ask(playground, "volume show moving") {
+        Ok(shown) if shown["pool"] == "other" && shown["move"].is_null() => Ok(()),
+        other => Err(format!("{other:?}")),
     })
 }
 

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use curve_wire::feature_level::Feature;
+use curve_api::feature_level::Feature;
+use curve_api::proto::{ListedNode, Nodes};
 use curve_wire::pki::{Identity, Validity};
-use curve_wire::proto::{ListedNode, Nodes};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Secret};
 use k8s_openapi::jiff::Timestamp;

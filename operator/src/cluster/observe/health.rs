@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::proto::{ClusterStatus, DeviceStatus, FailureDomain};
 use curve_types::METADATA_CLASS;
-use curve_wire::proto::{ClusterStatus, DeviceStatus, FailureDomain};
 
 use crate::crd::CopysetCounts;
 

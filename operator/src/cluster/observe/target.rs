@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use curve_wire::feature_level::FLOOR;
+use curve_api::feature_level::FLOOR;
 use curve_wire::pki::Role;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::api::ListParams;

@@ -1,10 +1,10 @@
 //! Plans the parts of a spec that are stored in the MDS: the default pool, the scrub schedule and
 //! the encryption of connections. Pure.
 
+use curve_api::feature_level::Feature;
+use curve_api::proto::{EncryptionMode, FailureDomain};
 use curve_client::CreatePool;
 use curve_types::DEFAULT_POOL;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{EncryptionMode, FailureDomain};
 use kube::ResourceExt;
 
 use super::{Action, Plan};

@@ -14,8 +14,8 @@ mod sets;
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::{ClusterStatus, DeviceStatus, Duty, Health};
 use curve_types::ByteSize;
-use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, Health};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};

@@ -4,9 +4,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use curve_api::feature_level::Feature;
+use curve_api::proto::PendingGrowth;
 use curve_types::ByteSize;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::PendingGrowth;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition, Pod};
 use kube::ResourceExt;
 

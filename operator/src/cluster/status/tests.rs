@@ -78,7 +78,7 @@ fn a_healthy_cluster_is_ready_and_fills_the_printer_columns() {
 
 #[test]
 fn versions_are_counted_by_role_beside_the_feature_level() {
-    use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
+    use curve_api::proto::{Build, FeatureStatus, MemberBuild};
     let mut harness = Harness::healthy();
     harness.engine.as_mut().expect("a status").features = None;
     assert_eq!(harness.reconcile().0.feature_level, Some(0), "an MDS that reports no level");

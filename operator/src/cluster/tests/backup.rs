@@ -1,7 +1,7 @@
 //! Backup schedules and the claims that are filled from backups.
 
+use curve_api::proto::{Tenant, TenantQuota, TenantStatus, TenantUsage, owner};
 use curve_wire::pki;
-use curve_wire::proto::{Tenant, TenantQuota, TenantStatus, TenantUsage, owner};
 
 use super::node_loss::{FILE_SYSTEM, HANDLE, add_claim, add_file_claim, file_source};
 use super::outages::take_events;

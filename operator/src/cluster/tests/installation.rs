@@ -1,6 +1,6 @@
 //! What a cluster needs from its surroundings: registry credentials, zones, directories, nodes.
 
-use curve_wire::proto::FailureDomain;
+use curve_api::proto::FailureDomain;
 
 use super::*;
 use crate::kubernetes::labels::LABEL_ZONE;

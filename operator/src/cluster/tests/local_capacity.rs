@@ -1,6 +1,6 @@
 //! The room for local volumes that the scheduler is told of.
 
-use curve_wire::proto::{HostRoom, LocalRooms};
+use curve_api::proto::{HostRoom, LocalRooms};
 
 use super::*;
 use crate::storage::local_capacity::publish;

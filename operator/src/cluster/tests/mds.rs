@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use curve_client::{CreatePool, FileStore, VolumeBy};
-use curve_types::{ByteSize, VolumeId};
-use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
-use curve_wire::proto::{
+use curve_api::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
+use curve_api::proto::{
     CopysetStatus, StandbyRecord, Tenant, TenantStatus, Volume, owner, policy_change,
 };
+use curve_client::{CreatePool, FileStore, VolumeBy};
+use curve_types::{ByteSize, VolumeId};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, ClusterApi, Target};
@@ -35,7 +35,7 @@ pub struct Service {
     pub standby_records: Mutex<Vec<StandbyRecord>>,
     pub tenants: Mutex<Vec<TenantStatus>>,
     pub owners: Mutex<curve_client::Owners>,
-    pub nodes: Mutex<curve_wire::proto::Nodes>,
+    pub nodes: Mutex<curve_api::proto::Nodes>,
     /// Whether encryption has been disabled on request.
     pub is_declined: Mutex<bool>,
     pub created: Mutex<Vec<CreatePool>>,
@@ -93,7 +93,7 @@ impl ClusterApi for Service {
     }
 
     async fn set_encryption(&self, _: &Target, enabled: bool) -> Result<(), ApiError> {
-        use curve_wire::proto::{EncryptionMode, EncryptionStatus};
+        use curve_api::proto::{EncryptionMode, EncryptionStatus};
         let mut status = self.status.lock();
         let status = status.as_mut().expect("the MDS is up");
         if status.encryption.is_none() {
@@ -107,7 +107,7 @@ impl ClusterApi for Service {
         Ok(())
     }
 
-    async fn set_nodes(&self, _: &Target, nodes: curve_wire::proto::Nodes) -> Result<(), ApiError> {
+    async fn set_nodes(&self, _: &Target, nodes: curve_api::proto::Nodes) -> Result<(), ApiError> {
         *self.nodes.lock() = nodes;
         Ok(())
     }
@@ -128,7 +128,7 @@ impl ClusterApi for Service {
     async fn save_manifests(
         &self,
         _: &Target,
-        _: &curve_wire::proto::SaveManifestsRequest,
+        _: &curve_api::proto::SaveManifestsRequest,
     ) -> Result<(), ApiError> {
         unreachable!("no reconciler saves manifests")
     }
@@ -172,7 +172,7 @@ impl ClusterApi for Service {
         Ok(())
     }
 
-    async fn volumes(&self, target: &Target) -> Result<Vec<curve_wire::proto::Volume>, ApiError> {
+    async fn volumes(&self, target: &Target) -> Result<Vec<curve_api::proto::Volume>, ApiError> {
         self.status(target).await.map(|_| Vec::new())
     }
 
@@ -214,7 +214,7 @@ impl ClusterApi for Service {
     async fn restore_file_system(
         &self,
         _: &Target,
-        _: curve_wire::proto::RestoreFileSystemRequest,
+        _: curve_api::proto::RestoreFileSystemRequest,
     ) -> Result<FileSystem, ApiError> {
         Ok(FileSystem::default())
     }
@@ -237,7 +237,7 @@ impl ClusterApi for Service {
         _: &Target,
         _: &FileSystem,
         _: u64,
-    ) -> Result<curve_wire::proto::Bucket, ApiError> {
+    ) -> Result<curve_api::proto::Bucket, ApiError> {
         Err(ApiError::Refused("it has no imports".to_owned()))
     }
 

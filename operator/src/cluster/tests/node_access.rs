@@ -1,6 +1,6 @@
 //! The list of nodes and the default of encryption, both of feature level 3.
 
-use curve_wire::proto::{EncryptionMode, EncryptionStatus, FeatureStatus};
+use curve_api::proto::{EncryptionMode, EncryptionStatus, FeatureStatus};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Clusters below feature level 2. The tests play the StatefulSet controller and the kubelets.
 
-use curve_wire::proto::FeatureStatus;
+use curve_api::proto::FeatureStatus;
 
 use super::node_loss::add_claim;
 use super::*;

@@ -1,6 +1,6 @@
 //! Scale-in, replacement, resizing and relocation, with API faults and a stale cache throughout.
 
-use curve_wire::proto::{Duty, PendingGrowth};
+use curve_api::proto::{Duty, PendingGrowth};
 
 use super::world::World;
 use super::*;

@@ -1,6 +1,6 @@
 //! What pods, claims and pools show while their IO waits.
 
-use curve_wire::proto::{
+use curve_api::proto::{
     CopysetStatus, FileSystem, Health, IoRates, ReplicaStatus, Session, Stall, Volume,
 };
 

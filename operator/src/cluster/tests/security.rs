@@ -1,6 +1,6 @@
 //! Who may read which credential, and what becomes of the cluster's keys.
 
-use curve_wire::proto::KeyStatus;
+use curve_api::proto::KeyStatus;
 use k8s_openapi::ByteString;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Reconciliations that read from watches: their traffic, and their safety if a watch is stale.
 //! Time is paused, so a sleep ends only when the watches have nothing left to do.
 
-use curve_wire::proto::FeatureStatus;
+use curve_api::proto::FeatureStatus;
 use futures::{FutureExt, StreamExt};
 
 use super::world::World;

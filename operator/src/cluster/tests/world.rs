@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use curve_wire::proto::{DeviceStatus, Duty, MdsStatus};
+use curve_api::proto::{DeviceStatus, Duty, MdsStatus};
 
 use super::*;
 use crate::kubernetes::object::short_hash;

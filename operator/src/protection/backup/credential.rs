@@ -3,11 +3,11 @@
 
 use std::time::SystemTime;
 
+use curve_api::feature_level::Feature;
+use curve_api::policy::DEFAULT_TENANT;
 use curve_client::connection::CLIENT_TOML;
 use curve_types::VolumeHandle;
-use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
-use curve_wire::policy::DEFAULT_TENANT;
 use curve_wire::with_causes;
 use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
 use kube::{Api, ResourceExt};

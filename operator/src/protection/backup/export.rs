@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use curve_wire::policy::check_path;
+use curve_api::policy::check_path;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
 use k8s_openapi::jiff::Timestamp;

@@ -5,9 +5,9 @@ mod plan;
 
 use std::time::Duration;
 
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{FileSystem, Import};
 use curve_types::{ANNOTATION_CLONE_OF, HANDLE_VERSION, VolumeId};
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{FileSystem, Import};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::{Bucket, BucketOptions};
 use curve_backup::EXIT_SKIPPED;
-use curve_wire::proto::{Bucket, BucketOptions};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, Secret};

@@ -7,7 +7,7 @@ mod plan;
 
 use std::time::Duration;
 
-use curve_wire::proto::owner;
+use curve_api::proto::owner;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
 use k8s_openapi::jiff::Timestamp;

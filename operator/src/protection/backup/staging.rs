@@ -8,8 +8,8 @@ mod plan;
 
 use std::collections::HashSet;
 
+use curve_api::proto::owner;
 use curve_types::{ANNOTATION_CLONE_OF, ANNOTATION_SELECTED_NODE, ClusterName};
-use curve_wire::proto::owner;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::api::storage::v1::StorageClass;

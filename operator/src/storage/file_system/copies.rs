@@ -1,8 +1,8 @@
 //! The requests and the status of a CurveFileSystem's metadata copies and of its restore. Pure.
 
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{CopySchedule, FileSystem, FileSystemRestore, RestoreFileSystemRequest};
 use curve_client::FileStore;
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{CopySchedule, FileSystem, FileSystemRestore, RestoreFileSystemRequest};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::file::host_of;
+use curve_api::proto::{Bucket, BucketOptions, CredentialSource, FileSystem, MountDefaults};
 use curve_client::FileStore;
-use curve_wire::file::host_of;
-use curve_wire::proto::{Bucket, BucketOptions, CredentialSource, FileSystem, MountDefaults};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 
@@ -182,7 +182,7 @@ fn shortcoming(found: &FileSystem, status: &CurveFileSystemStatus) -> Option<Con
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{CopySchedule, CopyStatus, DataPolicy, IoRates, Session, Stall};
+    use curve_api::proto::{CopySchedule, CopyStatus, DataPolicy, IoRates, Session, Stall};
     use kube::CustomResourceExt;
     use serde_json::json;
 

@@ -1,9 +1,9 @@
 //! Applies the shared cache, the lifecycle rules, the trash and the schedule of metadata copies of a
 //! CurveFileSystem.
 
-use curve_wire::policy::{RuleText, parse_age};
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{DataPolicy, FileSystem, Lifecycle, SharedCache, Trash};
+use curve_api::policy::{RuleText, parse_age};
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{DataPolicy, FileSystem, Lifecycle, SharedCache, Trash};
 use k8s_openapi::jiff::Timestamp;
 
 use super::copies::plan_schedule;

@@ -1,7 +1,7 @@
 //! Computes the MDS request and the status of a CurvePool. Pure.
 
+use curve_api::proto::{self, ClusterStatus, Health};
 use curve_client::CreatePool;
-use curve_wire::proto::{self, ClusterStatus, Health};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 

@@ -1,8 +1,8 @@
 //! Computes the MDS request, the Secret and the status of a CurveTenant. Pure.
 
+use curve_api::proto::{Tenant, TenantLimits, TenantQuota, TenantUsage};
 use curve_client::connection::CLIENT_TOML;
 use curve_wire::pki::Identity;
-use curve_wire::proto::{Tenant, TenantLimits, TenantQuota, TenantUsage};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use kube::{Resource, ResourceExt};

@@ -1,6 +1,6 @@
 //! Computes the MDS request and the status of a CurveWarmup. Pure.
 
-use curve_wire::proto::{FileSystem, Warmup, WarmupProgress};
+use curve_api::proto::{FileSystem, Warmup, WarmupProgress};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use uuid::Uuid;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::{APPEND_ONLY, IMMUTABLE, IMPORTED};
+use curve_api::proto::{FileAttributes, SetAttributes};
 use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
-use curve_wire::file::{APPEND_ONLY, IMMUTABLE, IMPORTED};
-use curve_wire::proto::{FileAttributes, SetAttributes};
 use fuse_abi::linux::{
     FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, FATTR_SIZE, fuse_attr, fuse_setattr_in,
 };

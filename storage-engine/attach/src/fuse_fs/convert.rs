@@ -1,10 +1,10 @@
 //! Conversions between FUSE structures and metaserver messages.
 
 use bytes::Bytes;
+use curve_api::file::now_ns;
+use curve_api::proto::{AllocateFile, DirectoryEntry, FileAttributes, LockFile, SetAttributes};
 use curve_fs::{FsError, Space};
 use curve_types::BLOCK_SIZE;
-use curve_wire::file::now_ns;
-use curve_wire::proto::{AllocateFile, DirectoryEntry, FileAttributes, LockFile, SetAttributes};
 use fuse_abi::linux::{
     FATTR_ATIME, FATTR_ATIME_NOW, FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_MTIME_NOW, FATTR_SIZE,
     FATTR_UID, FUSE_LK_FLOCK, fuse_fallocate_in, fuse_lk_in, fuse_setattr_in, fuse_statx,

@@ -1,8 +1,8 @@
 //! The requests that change an open file's data, and those that close it.
 
+use curve_api::proto::CopyRange;
 use curve_fs::{FileSystem, FsError, Position, Wait, Write, WriteMode};
 use curve_types::Ino;
-use curve_wire::proto::CopyRange;
 use fuse_abi::linux::{
     FUSE_RELEASE_FLOCK_UNLOCK, fuse_copy_file_range_in, fuse_flush_in, fuse_release_in,
 };

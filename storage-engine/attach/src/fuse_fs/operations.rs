@@ -1,12 +1,12 @@
 //! Turns each FUSE operation into calls of the file system.
 
 use bytes::Bytes;
-use curve_fs::{FileSystem, FsError};
-use curve_types::Ino;
-use curve_wire::file::IMMUTABLE;
-use curve_wire::proto::{
+use curve_api::file::IMMUTABLE;
+use curve_api::proto::{
     FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
+use curve_fs::{FileSystem, FsError};
+use curve_types::Ino;
 use fuse_abi::linux::{
     FOPEN_KEEP_CACHE, fuse_create_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_open_in,
     fuse_read_in, fuse_release_in,

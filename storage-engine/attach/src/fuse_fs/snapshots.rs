@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use curve_api::proto::FileAttributes;
 use curve_fs::{FileSystem, FsError, SnapshotFile};
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 use fuse_abi::linux::{fuse_lseek_in, fuse_read_in};
 
 use super::Mount;

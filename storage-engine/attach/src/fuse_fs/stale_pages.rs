@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use curve_api::proto::FileAttributes;
 use curve_fs::{FileSystem, FsError, PageDrops, View, page_len};
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{sleep, timeout};

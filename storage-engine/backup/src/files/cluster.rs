@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::proto::{
+    DirectoryEntry, FileAttributes, FileSnapshot, FileSystem, MakeFile, Origin, SetQuota, Slice,
+};
 use curve_client::{MdsClient, VolumeBy};
 use curve_fs::{FsError, MetadataClient, SnapshotError, SnapshotReader, TreeWriter};
 use curve_types::{ByteSize, Ino};
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, FileSnapshot, FileSystem, MakeFile, Origin, SetQuota, Slice,
-};
 use tokio::time::{Instant, sleep};
 
 use super::{Change, Snapshot, Source, Target, UploadOptions, extract, upload};

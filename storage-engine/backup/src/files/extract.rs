@@ -13,11 +13,11 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_fs::FsError;
-use curve_types::Ino;
-use curve_wire::proto::{
+use curve_api::proto::{
     FileName, LinkFile, MakeFile, RemoveFile, SetAttributes, SetQuota, SetXattr,
 };
+use curve_fs::FsError;
+use curve_types::Ino;
 use futures::future::Shared;
 use futures::{FutureExt, TryStreamExt};
 use tokio::sync::{mpsc, oneshot};

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use curve_api::proto::FileAttributes;
 use curve_types::CHUNK_SIZE;
-use curve_wire::proto::FileAttributes;
 use prost::{Message, Oneof};
 
 use crate::compression::expand;

@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
+use curve_api::proto::{DirectoryEntry, FileAttributes, SetQuota, Slice};
 use curve_fs::FsError;
 use curve_types::Ino;
-use curve_wire::proto::{DirectoryEntry, FileAttributes, SetQuota, Slice};
 use futures::{StreamExt, TryStreamExt, stream};
 use roaring::RoaringTreemap;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};

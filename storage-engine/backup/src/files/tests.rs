@@ -6,8 +6,8 @@ mod update;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use curve_api::file::IMMUTABLE;
 use curve_bucket::Objects;
-use curve_wire::file::IMMUTABLE;
 use object_store::memory::InMemory;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;

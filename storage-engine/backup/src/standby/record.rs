@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use curve_api::proto::StandbyRecord;
 use curve_client::MdsClient;
-use curve_wire::proto::StandbyRecord;
 use prost::Message;
 
 use crate::compression::Compressed;

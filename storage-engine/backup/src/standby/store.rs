@@ -8,12 +8,12 @@ use std::collections::HashSet;
 use std::future::pending;
 
 use bytes::Bytes;
+use curve_api::proto::{self, MakeFile};
 use curve_client::{
     AttachOptions, CreateVolume, MdsClient, MdsError, MdsErrorKind, Volume, VolumeBy,
 };
 use curve_fs::{CloneRequest, FsError, MetadataClient};
 use curve_types::{Ino, SessionId, VolumeLimits};
-use curve_wire::proto::{self, MakeFile};
 
 use super::record::{Directory, Stored};
 use super::{Copy, Record, StandbyOptions};

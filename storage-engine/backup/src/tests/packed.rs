@@ -131,7 +131,7 @@ async fn format_5_restores_and_has_no_garbage() {
     assert!(world.objects().await == before);
 
     let value = world.bucket.get("record", |_| true).await.expect("get").expect("a record");
-    let record = curve_wire::proto::StandbyRecord { key: "site/db".into(), value, version: 1 };
+    let record = curve_api::proto::StandbyRecord { key: "site/db".into(), value, version: 1 };
     let records = standby::Records::decode(&[record]).expect("valid");
     let state = &records.groups["db"].states[0];
     assert_eq!((&state.point, &state.copies[0].member), (&key.name, member));

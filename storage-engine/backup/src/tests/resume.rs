@@ -1,6 +1,6 @@
 //! Backups that are killed, and what resumes or collects them.
 
-use curve_wire::proto;
+use curve_api::proto;
 
 use super::*;
 use crate::format::Intent;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::{self, Slice, SourceObject};
 use curve_types::{CHUNK_SIZE, VolumeId};
-use curve_wire::proto::{self, Slice, SourceObject};
 use futures::TryStreamExt;
 use http::StatusCode;
 use jiff::fmt::rfc2822::DateTimeParser;

@@ -1,6 +1,6 @@
 //! Session tokens, web identity and instance metadata.
 
-use curve_wire::proto::{BucketOptions, CredentialSource};
+use curve_api::proto::{BucketOptions, CredentialSource};
 
 use super::mock::{Proxy, Server};
 use super::*;

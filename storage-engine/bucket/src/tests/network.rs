@@ -1,6 +1,6 @@
 //! The bucket check, private CAs, proxies and virtual-hosted addressing.
 
-use curve_wire::proto::BucketOptions;
+use curve_api::proto::BucketOptions;
 
 use super::mock::{DOMAIN, Proxy, Server};
 use super::*;

@@ -1,6 +1,6 @@
 //! Every spelling of a setting works completely, or is refused by name.
 
-use curve_wire::proto::BucketOptions;
+use curve_api::proto::BucketOptions;
 
 use super::mock::{DOMAIN, Proxy, Server};
 use super::*;

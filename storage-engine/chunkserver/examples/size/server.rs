@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use curve_api::feature_level::SUPPORTED;
 use curve_chunkserver::BlockServer;
 use curve_diskserver::{DiskServer, OpenDevice};
 use curve_raft::{GroupHandle, ReadPolicy, Timing, in_thread};
 use curve_store::{Disk, Store, StoreOptions};
 use curve_types::CopysetId;
 use curve_wire::auth::Key;
-use curve_wire::feature_level::SUPPORTED;
 
 use crate::Args;
 

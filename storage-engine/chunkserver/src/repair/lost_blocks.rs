@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::LostBlock;
 use curve_store::Group;
 use curve_types::{BLOCK_SIZE, ChunkKey, CopysetId};
 use curve_wire::chunk::PeerRead;
-use curve_wire::proto::LostBlock;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

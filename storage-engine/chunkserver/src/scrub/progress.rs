@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use curve_api::feature_level::Feature;
+use curve_api::proto::{ScrubOrder, ScrubReport};
 use curve_types::{ChunkKey, CopysetId};
 use curve_wire::chunk::DigestKind;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{ScrubOrder, ScrubReport};
 
 /// Maximum visits to a chunk whose repair times out. Each retry goes to the back of the queue.
 const TRIES: u32 = 3;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_wire::proto::mds_admin_client::MdsAdminClient;
-use curve_wire::proto::{
+use curve_api::proto::mds_admin_client::MdsAdminClient;
+use curve_api::proto::{
     ClusterStatus, CopysetStatus, CreatePoolRequest, DeletePoolRequest, Duty, FailureDomain,
     FenceNodeRequest, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
     ListCopysetsRequest, ListPoolsRequest, ListStandbyRecordsRequest, Nodes,

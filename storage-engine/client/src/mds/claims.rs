@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 
-use curve_types::VolumeId;
-use curve_wire::proto::mds_claims_client::MdsClaimsClient;
-use curve_wire::proto::update_path_request::Change;
-use curve_wire::proto::{
+use curve_api::proto::mds_claims_client::MdsClaimsClient;
+use curve_api::proto::update_path_request::Change;
+use curve_api::proto::{
     ClaimReport, DescribeClaimsRequest, DirectoryReport, DirectoryUsage, NameSnapshotsRequest,
     UpdatePathRequest,
 };
+use curve_types::VolumeId;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 

@@ -1,11 +1,11 @@
 //! Calls that chunkservers and metaservers make to the MDS.
 
 use bytes::Bytes;
-use curve_types::{ClusterId, DeviceId};
-use curve_wire::proto::mds_device_client::MdsDeviceClient;
-use curve_wire::proto::{
+use curve_api::proto::mds_device_client::MdsDeviceClient;
+use curve_api::proto::{
     GiveUpRequest, HeartbeatRequest, HeartbeatResponse, RegisterRequest, RegisterResponse,
 };
+use curve_types::{ClusterId, DeviceId};
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError};

@@ -1,6 +1,6 @@
 //! Errors of MDS calls.
 
-use curve_wire::feature_level::check_cluster_level;
+use curve_api::feature_level::check_cluster_level;
 use thiserror::Error;
 use tonic::{Code, Status};
 

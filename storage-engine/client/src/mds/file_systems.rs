@@ -3,17 +3,17 @@
 use std::fmt;
 
 use bytes::Bytes;
-use curve_types::DEFAULT_POOL;
-use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
-use curve_wire::proto::{
+use curve_api::proto::mds_file_system_client::MdsFileSystemClient;
+use curve_api::proto::{
     Bucket, Build, ChangeKeysRequest, CreateFileSystemRequest, DeleteFileSystemRequest, FileSystem,
     FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse, MountDefaults,
     SetMountDefaultsRequest, Tenant,
 };
-use curve_wire::proto::{
+use curve_api::proto::{
     ChangePolicyRequest, FileSystemJobs, GetSourceRequest, JobProblem, ListCopiesRequest,
     ListJobsRequest, MetadataCopy, PolicyChange, RestoreFileSystemRequest, policy_change,
 };
+use curve_types::DEFAULT_POOL;
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::volumes::{VolumeBy, id_bytes};
@@ -316,7 +316,7 @@ impl MdsClient {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::BucketOptions;
+    use curve_api::proto::BucketOptions;
 
     use super::*;
 

@@ -1,8 +1,8 @@
 //! MDS calls for the data keys of encrypted volumes, file systems and backups.
 
+use curve_api::proto::mds_keys_client::MdsKeysClient;
+use curve_api::proto::{self, GetDataKeyRequest, UnwrapKeyRequest, WrappedKey};
 use curve_crypto::SecretKey;
-use curve_wire::proto::mds_keys_client::MdsKeysClient;
-use curve_wire::proto::{self, GetDataKeyRequest, UnwrapKeyRequest, WrappedKey};
 
 use super::volumes::id_bytes;
 use super::{MdsClient, MdsError, MdsErrorKind};

@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_api::MDS_MEMBERS_HEADER;
 use curve_types::Backoff;
 use curve_wire::tls::{self, Certificates};
-use curve_wire::{MDS_MEMBERS_HEADER, with_causes};
+use curve_wire::with_causes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;

@@ -1,7 +1,7 @@
 //! Calls of the `MdsMonitoring` service.
 
-use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
-use curve_wire::proto::{
+use curve_api::proto::mds_monitoring_client::MdsMonitoringClient;
+use curve_api::proto::{
     ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest, Reference,
     SaveManifestsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
 };

@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use curve_types::VolumeId;
-use curve_wire::policy::DEFAULT_TENANT;
-use curve_wire::proto::mds_tenant_client::MdsTenantClient;
-use curve_wire::proto::{
+use curve_api::policy::DEFAULT_TENANT;
+use curve_api::proto::mds_tenant_client::MdsTenantClient;
+use curve_api::proto::{
     AssignRequest, ChargeDirectoryRequest, CheckNamespaceRequest, DeleteTenantRequest,
     ListTenantsRequest, Owner, RevokeTenantRequest, SetTenantRequest, TakeTokensRequest, Tenant,
     TenantStatus, owner,
 };
+use curve_types::VolumeId;
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::volumes::id_bytes;

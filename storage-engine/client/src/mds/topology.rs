@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::mds_topology_client::MdsTopologyClient;
+use curve_api::proto::{CopysetInfo, Topology, WatchRequest};
 use curve_types::{Backoff, CopysetId, DeviceId, PoolId, ShardId, ShardRange};
 use curve_wire::encryption::Encryption;
 use curve_wire::pki::Role;
-use curve_wire::proto::mds_topology_client::MdsTopologyClient;
-use curve_wire::proto::{CopysetInfo, Topology, WatchRequest};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

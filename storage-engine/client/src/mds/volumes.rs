@@ -1,16 +1,16 @@
 //! Volumes, publications and sessions.
 
 use bytes::Bytes;
-use curve_types::{LimitsChange, SessionId, StripeUnit, VolumeId, VolumeLimits};
-use curve_wire::proto::mds_volume_client::MdsVolumeClient;
-use curve_wire::proto::{
+use curve_api::proto::mds_volume_client::MdsVolumeClient;
+use curve_api::proto::{
     AttachRequest, Build, CreateSnapshotsRequest, CreateVolumeRequest, DeleteVolumeRequest,
     DetachRequest, GetUsageRequest, IoRates, ListSnapshotsRequest, ListVolumesRequest,
     ListVolumesResponse, MoveToPoolRequest, MoveVolumeRequest, NewSnapshot, PublishRequest,
     RenewSessionRequest, RenewSessionResponse, ResizeVolumeRequest, RollbackRequest,
     SetLimitsRequest, UnpublishRequest, Volume, VolumeRef, VolumeUsage, volume_ref,
 };
-use curve_wire::proto::{Origin, Owner, RecordRestoreRequest, owner};
+use curve_api::proto::{Origin, Owner, RecordRestoreRequest, owner};
+use curve_types::{LimitsChange, SessionId, StripeUnit, VolumeId, VolumeLimits};
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError, request_id};
@@ -144,7 +144,7 @@ impl MdsClient {
     /// What deleting each of these snapshots would free. Omits those for which that is unknown.
     pub async fn exclusive_usage(&self, ids: &[Bytes]) -> Result<Vec<VolumeUsage>, MdsError> {
         let mut all = Vec::new();
-        for ids in ids.chunks(curve_wire::claims::EXCLUSIVE_OF_MAX) {
+        for ids in ids.chunks(curve_api::claims::EXCLUSIVE_OF_MAX) {
             let request = GetUsageRequest { exclusive_of: ids.to_vec() };
             let answer = self.call("get snapshot usage", request, |channel, request| async move {
                 let client = MdsVolumeClient::new(channel);
@@ -387,7 +387,7 @@ impl MdsClient {
         &self,
         session: &Session,
         rates: Option<IoRates>,
-        mounts: Vec<curve_wire::proto::MountedPath>,
+        mounts: Vec<curve_api::proto::MountedPath>,
     ) -> Result<RenewSessionResponse, MdsError> {
         let request = RenewSessionRequest {
             session: session.id.0,

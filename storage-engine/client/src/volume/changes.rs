@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
 use curve_types::{
     BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, SHARDS_PER_VOLUME, VolumeId,
 };
 use curve_wire::chunk::{ChangedChunks, Changes, KIND_CHANGED_CHUNKS, KIND_CHANGES};
-use curve_wire::feature_level::Feature;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::site::Site;

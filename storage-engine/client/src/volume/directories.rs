@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_api::proto::{MountSettings, MountedPath};
 use curve_types::VolumeLimits;
-use curve_wire::proto::{MountSettings, MountedPath};
 use parking_lot::Mutex;
 
 use super::metrics::OneVolume;

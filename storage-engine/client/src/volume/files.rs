@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::file::mutation::{self, Mutation, Operation};
+use curve_api::file::query::{self, Query};
+use curve_api::file::{KIND_QUERY, MUTATION_WINDOW, PARTITIONS_MAX, QueryRequest};
 use curve_types::{ChunkIndex, ChunkKey, Ino, ShardId, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, Writer};
-use curve_wire::file::mutation::{self, Mutation, Operation};
-use curve_wire::file::query::{self, Query};
-use curve_wire::file::{KIND_QUERY, MUTATION_WINDOW, PARTITIONS_MAX, QueryRequest};
 use futures::future::try_join_all;
 use tokio::sync::Notify;
 

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::NearDevices;
 use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, DeviceId};
 use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, LEASE, Position};
-use curve_wire::proto::NearDevices;
 use tokio::time::{Instant, timeout};
 
 use super::Shared;

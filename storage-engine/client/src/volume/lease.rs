@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use curve_wire::proto::{IoRates, Stall};
+use curve_api::proto::{IoRates, Stall};
 use tokio::time::Instant;
 
 use super::Shared;

@@ -5,8 +5,8 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_api::proto::{IoRates, VolumeClaim};
 use curve_types::VolumeId;
-use curve_wire::proto::{IoRates, VolumeClaim};
 use curve_wire::telemetry::{Exposition, Labels, Registry, on_scrape};
 use hdrhistogram::Histogram as Percentiles;
 use parking_lot::Mutex;

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use curve_api::proto::Location;
 use curve_types::{ChunkIndex, ChunkKey, VolumeId};
 use curve_wire::auth::SharedKey;
-use curve_wire::proto::Location;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use curve_api::fill::ReserveAccess;
 use curve_types::VolumeId;
-use curve_wire::fill::ReserveAccess;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, sleep_until};

@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use curve_api::proto::TenantRates;
 use curve_types::{TokenBucket, VolumeId};
-use curve_wire::proto::TenantRates;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use curve_api::fill::ReserveAccess;
 use curve_types::{BLOCK_SIZE, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, KIND_PROPOSE, Writer};
-use curve_wire::fill::ReserveAccess;
 use curve_wire::follower_read::Position;
 use futures::future::ready;
 use futures::{StreamExt, stream};

@@ -12,8 +12,8 @@ use curve_agent::{
     Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, Host, Transport,
     protect_from_reclaim,
 };
+use curve_api::proto::agent_client::AgentClient;
 use curve_attach::private_socket;
-use curve_wire::proto::agent_client::AgentClient;
 use curve_wire::telemetry::{MetricsPort, Registry};
 use curve_wire::tls::Certificates;
 use hyper_util::rt::TokioIo;

@@ -8,11 +8,11 @@ mod record;
 pub mod run;
 
 use anyhow::{Context, Result, ensure};
+use curve_api::proto::Bucket;
 use curve_backup::{Backup, BackupError, BackupRef, Group, Member, Series, SeriesName};
 use curve_bucket::Objects;
 use curve_report::text::{id_text, time_text};
 use curve_types::ByteSize;
-use curve_wire::proto::Bucket;
 use serde_json::{Value, json};
 
 use crate::bucket_access::AccessArgs;

@@ -1,11 +1,11 @@
 //! `curve claim`.
 
 use anyhow::{Result, ensure};
+use curve_api::proto::VolumeClaim;
 use curve_report::claims::{self, Claim, Figures, Namespace};
 use curve_report::inventory;
 use curve_report::text::{age_text, count_text};
 use curve_types::ByteSize;
-use curve_wire::proto::VolumeClaim;
 use serde_json::{Value, json};
 
 use super::volume::{limits, moves};

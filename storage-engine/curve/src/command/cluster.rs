@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Subcommand;
+use curve_api::proto::RestoreClusterRequest;
 use curve_mds::{STATE_BYTES_MAX, StateFile, StateFileError};
 use curve_report::text::time_text;
 use curve_types::{ByteSize, ClusterId};
-use curve_wire::proto::RestoreClusterRequest;
 use serde_json::json;
 use tempfile::NamedTempFile;
 

@@ -4,8 +4,8 @@ mod recover;
 
 use anyhow::Result;
 use clap::Subcommand;
+use curve_api::proto::{CopysetStatus, Health, ReplicaStatus};
 use curve_report::text::health_name;
-use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
+use curve_api::proto::{Backlog, DeviceStatus, Duty};
 use curve_client::MdsClient;
 use curve_report::text::{backlog_text, disk_state};
 use curve_types::{ByteSize, ClusterId};
-use curve_wire::proto::{Backlog, DeviceStatus, Duty};
 
 use crate::command::status::device_json;
 use crate::connection::ClusterArgs;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
-use curve_wire::proto::{EncryptionMode, EncryptionStatus};
+use curve_api::proto::{EncryptionMode, EncryptionStatus};
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;

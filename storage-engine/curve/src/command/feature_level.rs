@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
+use curve_api::feature_level::FLOOR_REMEDY;
+use curve_api::proto::{FeatureStatus, MemberBuild};
 use curve_client::MdsClient;
-use curve_wire::feature_level::FLOOR_REMEDY;
-use curve_wire::proto::{FeatureStatus, MemberBuild};
 use curve_wire::terminal::escape_line;
 use serde_json::{Value, json};
 

@@ -21,13 +21,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Subcommand;
+use curve_api::policy::tenant_name;
+use curve_api::proto::{self, Bucket, FileQuota, SetQuota};
 use curve_client::{FileStore, MdsClient};
 use curve_fs::{DiskCacheOptions, FsError, Maintenance, MetadataClient};
 use curve_report::inventory;
 use curve_report::text::{id_text, time_text};
 use curve_types::{ByteSize, Ino};
-use curve_wire::policy::tenant_name;
-use curve_wire::proto::{self, Bucket, FileQuota, SetQuota};
 use nix::libc;
 use serde_json::{Value, json};
 
@@ -502,7 +502,7 @@ fn explain_quota(error: FsError, directory: &str, before: &FileQuota) -> anyhow:
 
 /// Each node once, although it has an attachment for every snapshot that it mounts.
 fn mounts(file_system: &proto::FileSystem) -> Vec<&str> {
-    let nodes = file_system.mounts.iter().map(|mount| curve_wire::file::host_of(&mount.node));
+    let nodes = file_system.mounts.iter().map(|mount| curve_api::file::host_of(&mount.node));
     Vec::from_iter(std::collections::BTreeSet::from_iter(nodes))
 }
 

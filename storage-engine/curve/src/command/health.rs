@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_api::proto::mds_peer_client::MdsPeerClient;
+use curve_api::proto::{DescribeRequest, ListAttachmentsRequest};
 use curve_wire::pki::Role;
-use curve_wire::proto::mds_peer_client::MdsPeerClient;
-use curve_wire::proto::{DescribeRequest, ListAttachmentsRequest};
 use curve_wire::staging_lock::StagingLock;
 use curve_wire::tls::{self, Certificates, Protocol};
 use serde_json::json;

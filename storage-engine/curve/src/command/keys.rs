@@ -1,7 +1,7 @@
 //! `curve keys`.
 
 use anyhow::{Context, Result, ensure};
-use curve_wire::proto::{KeyStatus, MasterKeyUse};
+use curve_api::proto::{KeyStatus, MasterKeyUse};
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use curve_api::proto::ScrapeTarget;
 use curve_client::MdsClient;
 use curve_report::inventory;
 use curve_wire::pki::Role;
-use curve_wire::proto::ScrapeTarget;
 use curve_wire::tls::Protocol;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
+use curve_api::proto;
 use curve_client::CreatePool;
 use curve_report::text::{domain_name, health_name};
 use curve_types::{ByteSize, REPLICAS_MIN};
-use curve_wire::proto;
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::{Subcommand, ValueEnum};
-use curve_wire::proto::ClusterStatus;
+use curve_api::proto::ClusterStatus;
 use serde_json::json;
 
 use crate::connection::ClusterArgs;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Subcommand;
+use curve_api::proto::{
+    Comparison, CopysetScrub, EndedScrub, ReplicaScrub, RunningScrub, ScrubReport, Scrubs,
+};
 use curve_client::MdsClient;
 use curve_report::text::{id_text, time_text};
 use curve_types::{ByteSize, ParseDurationError, parse_duration};
-use curve_wire::proto::{
-    Comparison, CopysetScrub, EndedScrub, ReplicaScrub, RunningScrub, ScrubReport, Scrubs,
-};
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;
@@ -299,7 +299,7 @@ fn last_json(last: &EndedScrub) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use curve_wire::proto::TableDigest;
+    use curve_api::proto::TableDigest;
 
     fn replica(name: &str, report: ScrubReport) -> ReplicaScrub {
         ReplicaScrub { name: name.into(), report: Some(report), ..ReplicaScrub::default() }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use curve_api::proto::{self, Duty};
 use curve_report::text::{backlog_text, count_text, disk_state, domain_name, health_name, id_text};
 use curve_types::{ByteSize, METADATA_CLASS};
-use curve_wire::proto::{self, Duty};
 use serde_json::{Value, json};
 
 use crate::command::disk::duty_name;
@@ -195,7 +195,7 @@ pub fn device_json(device: &proto::DeviceStatus) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::Health;
+    use curve_api::proto::Health;
 
     use super::*;
 

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Subcommand};
+use curve_api::policy::{DEFAULT_TENANT, Resource};
+use curve_api::proto::{Tenant, TenantLimits, TenantStatus, owner};
 use curve_client::connection::CLIENT_TOML;
 use curve_client::{ClientConfig, MdsClient};
 use curve_types::{ByteSize, LimitKind, VolumeId};
 use curve_wire::pki::{Authority, CA_FILE, Role, write_private};
-use curve_wire::policy::{DEFAULT_TENANT, Resource};
-use curve_wire::proto::{Tenant, TenantLimits, TenantStatus, owner};
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;

@@ -11,14 +11,14 @@ pub mod snapshot;
 
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Subcommand};
+use curve_api::claims::path_of;
+use curve_api::policy::tenant_name;
+use curve_api::proto::update_path_request::Change;
+use curve_api::proto::{self, IoRates};
 use curve_client::{CreateVolume, MdsClient, MdsErrorKind, VolumeBy};
 use curve_report::inventory;
 use curve_report::text::{count_text, id_text, latency_text};
 use curve_types::{ByteSize, Epoch, LimitsChange, StripeUnit, VolumeId, VolumeLimits};
-use curve_wire::claims::path_of;
-use curve_wire::policy::tenant_name;
-use curve_wire::proto::update_path_request::Change;
-use curve_wire::proto::{self, IoRates};
 use serde_json::{Value, json};
 
 use self::limits::LimitArgs;

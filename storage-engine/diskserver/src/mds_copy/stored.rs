@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_wire::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
+use curve_api::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 
 #[derive(Clone, Default)]
 pub struct StoredCopy {

@@ -1,8 +1,8 @@
 //! The copy on a simulated disk that loses power.
 
+use curve_api::proto::{MdsCopyPiece, MdsCopyStamp};
 use curve_store::{FormatOptions, SimDisk, format};
 use curve_types::{ClusterId, DeviceId};
-use curve_wire::proto::{MdsCopyPiece, MdsCopyStamp};
 
 use super::*;
 

@@ -7,10 +7,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
+use curve_api::file::MOVED_BLOCK;
+use curve_api::proto::SharedCache;
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Volume, VolumeOptions};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
-use curve_wire::file::MOVED_BLOCK;
-use curve_wire::proto::SharedCache;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;

@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use curve_api::proto::Slice;
 use curve_client::{BlockError, DataKey, MdsClient, Session};
 use curve_crypto::{Context, UnitCipher};
-use curve_wire::proto::Slice;
 use tokio::sync::OnceCell;
 
 use crate::error::{FsError, malformed};

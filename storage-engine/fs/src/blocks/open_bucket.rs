@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto;
 use curve_bucket::{Bucket, BucketError, BucketMetrics};
 use curve_client::MdsClient;
 use curve_types::VolumeId;
-use curve_wire::proto;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 

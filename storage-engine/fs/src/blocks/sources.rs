@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::{self, SourceObject};
 use curve_bucket::{BucketError, BucketMetrics, Prefix};
 use curve_client::{MdsClient, MdsErrorKind};
-use curve_wire::proto::{self, SourceObject};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 

@@ -5,11 +5,11 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::mutation::{InodeNumbers, Kind, Response, WriteBack};
+use curve_api::file::{ENTRIES_MAX, now_ns};
+use curve_api::proto::{FileAttributes, MakeFile, RemoveFile, RenameFile};
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::mutation::{InodeNumbers, Kind, Response, WriteBack};
-use curve_wire::file::{ENTRIES_MAX, now_ns};
-use curve_wire::proto::{FileAttributes, MakeFile, RemoveFile, RenameFile};
 use tokio::time::timeout;
 
 use super::{Cache, CachedInode, Delegation, Slices, State};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use curve_api::file::{BATCH_MUTATIONS_MAX, ENTRIES_MAX};
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::{BATCH_MUTATIONS_MAX, ENTRIES_MAX};
 
 use super::{Cache, CachedInode, State};
 use crate::inode::is_directory;

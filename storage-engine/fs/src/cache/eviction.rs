@@ -6,8 +6,8 @@
 
 use std::hash::{BuildHasher, RandomState};
 
+use curve_api::proto::Slice;
 use curve_types::Ino;
-use curve_wire::proto::Slice;
 
 use super::delegation::EVICTED_AS_ONE;
 use super::{CachedInode, Slices, State};
@@ -107,9 +107,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::file::ENTRIES_MAX;
-    use curve_wire::file::query::{self, Page, Reply};
-    use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory};
+    use curve_api::file::ENTRIES_MAX;
+    use curve_api::file::query::{self, Page, Reply};
+    use curve_api::proto::{DirectoryEntry, FileAttributes, ListDirectory};
 
     use super::super::Cache;
     use super::super::tests::{cache, insert_reply, renew};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use curve_api::proto::FileAttributes;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 
 use super::Cache;
 

@@ -10,10 +10,10 @@
 //! that gets many new names is listed too, which shows that further names are free.
 
 use bytes::Bytes;
+use curve_api::file::query::Page;
+use curve_api::file::{CONTENTS_MAX, ENTRIES_MAX, INLINE_LEN_MAX};
+use curve_api::proto::{DirectoryEntry, ListDirectory, Slice};
 use curve_types::Ino;
-use curve_wire::file::query::Page;
-use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, INLINE_LEN_MAX};
-use curve_wire::proto::{DirectoryEntry, ListDirectory, Slice};
 
 use super::{Cache, CachedInode, Slices, State};
 
@@ -234,8 +234,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::file::query::{self, Reply};
-    use curve_wire::proto::FileAttributes;
+    use curve_api::file::query::{self, Reply};
+    use curve_api::proto::FileAttributes;
 
     use super::super::tests::{cache, insert_reply};
     use super::*;

@@ -1,11 +1,11 @@
 //! Local changes to data and attributes. They are possible where another mount needs a recall to
 //! see the inode: it is delegated itself, or was created in a directory that has stayed delegated.
 
+use curve_api::file::mutation::{Changed, Kind, WriteBack};
+use curve_api::file::{INLINE_LEN_MAX, now_ns};
+use curve_api::proto::{FileAttributes, FileVersion, SetAttributes, WriteFile};
 use curve_client::clock::now;
 use curve_types::{Ino, ciphertext};
-use curve_wire::file::mutation::{Changed, Kind, WriteBack};
-use curve_wire::file::{INLINE_LEN_MAX, now_ns};
-use curve_wire::proto::{FileAttributes, FileVersion, SetAttributes, WriteFile};
 
 use super::delegation::write_back_at;
 use super::{Cache, Slices, State};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::file::mutation::{Kind, Response};
+use curve_api::proto::FileAttributes;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::mutation::{Kind, Response};
-use curve_wire::proto::FileAttributes;
 
 use super::{ANY, Cache, CachedInode, NameAfter, Slices, State};
 use crate::inode::is_directory;

@@ -1,7 +1,7 @@
 //! The cache under leases, invalidations and mutations.
 
-use curve_wire::file::mutation::{Changed, Failure, Response};
-use curve_wire::proto::RenameFile;
+use curve_api::file::mutation::{Changed, Failure, Response};
+use curve_api::proto::RenameFile;
 
 use super::*;
 
@@ -95,7 +95,7 @@ fn inodes_with_a_mutation_in_flight_bypass_the_cache() {
     insert(&cache, 10, 1);
     let name = Bytes::from_static(b"name");
     let unlink = |name| {
-        let args = curve_wire::proto::RemoveFile { parent: DIRECTORY.0, name };
+        let args = curve_api::proto::RemoveFile { parent: DIRECTORY.0, name };
         cache.begin_mutation(DIRECTORY, &Kind::Unlink(args))
     };
     let guard = unlink(name.clone());

@@ -7,8 +7,8 @@
 
 use std::collections::HashMap;
 
-use curve_wire::file::mutation::Changed;
-use curve_wire::proto::FileVersion;
+use curve_api::file::mutation::Changed;
+use curve_api::proto::FileVersion;
 use parking_lot::Mutex;
 
 /// About 4 MiB. Beyond it, all series are forgotten.

@@ -6,9 +6,9 @@ use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use curve_api::file::query;
+use curve_api::proto::{FileAttributes, FileSystem, Slice, SourceObject};
 use curve_types::Ino;
-use curve_wire::file::query;
-use curve_wire::proto::{FileAttributes, FileSystem, Slice, SourceObject};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::Semaphore;

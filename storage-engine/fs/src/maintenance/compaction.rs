@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use curve_api::file::{FRAGMENTED, mutation, query};
+use curve_api::proto::{FileSlices, Slice};
 use curve_types::Ino;
-use curve_wire::file::{FRAGMENTED, mutation, query};
-use curve_wire::proto::{FileSlices, Slice};
 use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 

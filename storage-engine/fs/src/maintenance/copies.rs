@@ -10,9 +10,9 @@ mod store;
 
 use std::collections::{BTreeMap, HashSet};
 
+use curve_api::file::COPY_SNAPSHOT_PREFIX;
+use curve_api::proto::{CopyIndex, CopyObject, DataPolicy, FileSnapshot, MetadataCopy};
 use curve_types::Ino;
-use curve_wire::file::COPY_SNAPSHOT_PREFIX;
-use curve_wire::proto::{CopyIndex, CopyObject, DataPolicy, FileSnapshot, MetadataCopy};
 
 use self::store::CopyStore;
 use crate::blocks::BlockStore;

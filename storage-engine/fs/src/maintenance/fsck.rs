@@ -16,8 +16,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use curve_api::file::mutation;
 use curve_types::Ino;
-use curve_wire::file::mutation;
 use futures::TryFutureExt;
 use thiserror::Error;
 use tokio::sync::mpsc;

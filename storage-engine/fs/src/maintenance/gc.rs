@@ -9,11 +9,11 @@ mod readiness;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::file::query::{self, GarbagePage};
+use curve_api::file::{ABANDONED_AFTER_S, MOVED_BLOCK, REMOTE_LOCKS_MAX, mutation};
+use curve_api::proto::{ForgetBlocks, OrphanFile};
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::query::{self, GarbagePage};
-use curve_wire::file::{ABANDONED_AFTER_S, MOVED_BLOCK, REMOTE_LOCKS_MAX, mutation};
-use curve_wire::proto::{ForgetBlocks, OrphanFile};
 use futures::StreamExt;
 use tokio::time::sleep;
 

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::identity;
 
+use curve_api::file::MOVED_BLOCK;
+use curve_api::file::RESERVATION_TTL;
+use curve_api::file::query::{self, Query};
+use curve_api::proto::{OrphanFile, ReadFile, Slice};
 use curve_types::Ino;
-use curve_wire::file::MOVED_BLOCK;
-use curve_wire::file::RESERVATION_TTL;
-use curve_wire::file::query::{self, Query};
-use curve_wire::proto::{OrphanFile, ReadFile, Slice};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 

@@ -15,12 +15,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_bucket::{BucketError, Listed, Listing, Prefix};
-use curve_types::Ino;
-use curve_wire::file::{IMPORTED, OTHER_TYPE, mutation, now_ns, query};
-use curve_wire::proto::{
+use curve_api::file::{IMPORTED, OTHER_TYPE, mutation, now_ns, query};
+use curve_api::proto::{
     self, BeginImport, DataPolicy, Import, ImportEntry, ImportPass, ImportStatus, MakeFile,
 };
+use curve_bucket::{BucketError, Listed, Listing, Prefix};
+use curve_types::Ino;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use prost::Message;

@@ -15,14 +15,14 @@ use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_client::MdsClient;
-use curve_types::{Ino, SessionId, VolumeId, abbreviate};
-use curve_wire::file::{WRITES_SETTLE_AFTER, mutation};
-use curve_wire::proto::policy_change::Kind as Report;
-use curve_wire::proto::{
+use curve_api::file::{WRITES_SETTLE_AFTER, mutation};
+use curve_api::proto::policy_change::Kind as Report;
+use curve_api::proto::{
     DataPolicy, FileSystemJobs, FileSystemUsage, Lifecycle, LifecycleCursor, LifecycleProgress,
     LifecycleRun, Origin, SharedCache, Trash, Warmup, WarmupProgress,
 };
+use curve_client::MdsClient;
+use curve_types::{Ino, SessionId, VolumeId, abbreviate};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -10,11 +10,11 @@ use std::future::ready;
 use std::path::Path;
 use std::time::Duration;
 
-use curve_types::Ino;
-use curve_wire::file::{WRITES_SETTLE_AFTER, now_ns};
-use curve_wire::proto::{
+use curve_api::file::{WRITES_SETTLE_AFTER, now_ns};
+use curve_api::proto::{
     ExpectedFile, FileAttributes, Lifecycle, LifecycleRule, LifecycleRun, Slice,
 };
+use curve_types::Ino;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::JobProblem;
 use curve_types::VolumeId;
-use curve_wire::proto::JobProblem;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

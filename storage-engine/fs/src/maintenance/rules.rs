@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use curve_wire::proto::{FileAttributes, LifecycleRule};
+use curve_api::proto::{FileAttributes, LifecycleRule};
 
 use crate::inode::is_regular;
 use crate::metadata::paths::{Entry, names};

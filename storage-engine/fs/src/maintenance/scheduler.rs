@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::file::mutation;
 use curve_client::MdsClient;
 use curve_types::{Ino, VolumeId};
-use curve_wire::file::mutation;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

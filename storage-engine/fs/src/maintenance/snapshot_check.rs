@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use curve_api::file::query;
+use curve_api::proto::SharedBlock;
 use curve_types::Ino;
-use curve_wire::file::query;
-use curve_wire::proto::SharedBlock;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::blocks::BlockStore;

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use curve_types::Ino;
-use curve_wire::file::{WRITES_SETTLE_AFTER, mutation, now_ns, query};
-use curve_wire::proto::{
+use curve_api::file::{WRITES_SETTLE_AFTER, mutation, now_ns, query};
+use curve_api::proto::{
     FileAttributes, FileName, LifecycleRule, RegisterTrash, RenameFile, SetAttributes,
 };
+use curve_types::Ino;
 use futures::TryStreamExt;
 
 pub use self::selection::Scope;

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::future::ready;
 use std::path::Path;
 
+use curve_api::proto::FileAttributes;
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 use futures::TryStreamExt;
 
 use super::gc_scan::slices_of_file;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::FILL_TIMEOUT;
+use curve_api::proto::{DataPolicy, SharedCache, Slice, Warmup, WarmupProgress};
 use curve_types::ByteSize;
-use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::proto::{DataPolicy, SharedCache, Slice, Warmup, WarmupProgress};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;

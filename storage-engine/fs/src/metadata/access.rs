@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::file::mutation::{self, Kind};
+use curve_api::file::query;
+use curve_api::proto::{FileAttributes, FileName, MakeFile, SetAttributes, SetXattr};
 use curve_types::Ino;
-use curve_wire::file::mutation::{self, Kind};
-use curve_wire::file::query;
-use curve_wire::proto::{FileAttributes, FileName, MakeFile, SetAttributes, SetXattr};
 
 use super::MetadataSession;
 use super::paths::child;

@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use curve_api::file::BATCH_MUTATIONS_MAX;
+use curve_api::file::mutation::{Kind, Mutation, Response};
 use curve_client::Files;
-use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::file::mutation::{Kind, Mutation, Response};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

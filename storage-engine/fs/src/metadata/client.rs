@@ -3,13 +3,13 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use curve_client::{MdsClient, VolumeBy, VolumeOptions};
-use curve_types::Ino;
-use curve_wire::feature_level::Feature;
-use curve_wire::file::{ENTRIES_MAX, mutation, query};
-use curve_wire::proto::{
+use curve_api::feature_level::Feature;
+use curve_api::file::{ENTRIES_MAX, mutation, query};
+use curve_api::proto::{
     FileAttributes, FileQuota, FileSnapshot, ListDirectory, MakeFile, RemoveFile, SetQuota,
 };
+use curve_client::{MdsClient, VolumeBy, VolumeOptions};
+use curve_types::Ino;
 
 use super::paths;
 use super::quota::{self, Space};

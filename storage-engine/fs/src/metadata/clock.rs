@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use curve_api::file::query;
 use curve_client::Files;
 use curve_types::Ino;
-use curve_wire::file::query;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::Instant;

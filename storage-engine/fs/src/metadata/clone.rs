@@ -9,12 +9,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::Ino;
-use curve_wire::file::{CLONED_ENTRIES_MAX, ENTRIES_MAX, mutation, query};
-use curve_wire::proto::{
+use curve_api::file::{CLONED_ENTRIES_MAX, ENTRIES_MAX, mutation, query};
+use curve_api::proto::{
     CloneFiles, FileAttributes, FileName, FileSnapshot, ListDirectory, MakeFile, RemoveFile,
     RenameFile, SetAttributes, SetQuota,
 };
+use curve_types::Ino;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;

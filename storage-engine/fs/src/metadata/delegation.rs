@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::file::mutation::{Kind, Mutation};
+use curve_api::file::{BATCH_MUTATIONS_MAX, Conflict};
+use curve_api::proto::ListDirectory;
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::file::mutation::{Kind, Mutation};
-use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict};
-use curve_wire::proto::ListDirectory;
 use tokio::time::timeout;
 
 use super::session::{MetadataSession, Partition};

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use curve_api::file::mutation::{self, Mutation};
+use curve_api::proto::ReserveQuota;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::mutation::{self, Mutation};
-use curve_wire::proto::ReserveQuota;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;

@@ -4,10 +4,10 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_api::file::{LEASE, mutation, query};
+use curve_api::proto::RenewLease;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::{LEASE, mutation, query};
-use curve_wire::proto::RenewLease;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 

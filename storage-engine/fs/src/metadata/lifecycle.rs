@@ -3,9 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_api::file::mutation;
+use curve_api::proto;
 use curve_types::Ino;
-use curve_wire::file::mutation;
-use curve_wire::proto;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 

@@ -9,9 +9,9 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::file::{ENTRIES_MAX, query};
+use curve_api::proto::{DirectoryEntry, FileAttributes, ListDirectory};
 use curve_types::Ino;
-use curve_wire::file::{ENTRIES_MAX, query};
-use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use lru::LruCache;
 use parking_lot::Mutex;

@@ -1,8 +1,8 @@
 //! The file system as the MDS last described it, and the choice of a partition for new directories.
 
+use curve_api::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
+use curve_api::proto;
 use curve_types::SessionId;
-use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
-use curve_wire::proto;
 use parking_lot::Mutex;
 
 use crate::attachment::partition_count;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use curve_api::file::{lower_limit, mutation, query};
+use curve_api::proto::{self, FileQuota, QuotaShare, SetQuota};
 use curve_types::Ino;
-use curve_wire::file::{lower_limit, mutation, query};
-use curve_wire::proto::{self, FileQuota, QuotaShare, SetQuota};
 use futures::future::try_join_all;
 use tokio::time::timeout;
 

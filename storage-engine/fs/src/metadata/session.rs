@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use curve_api::file::PARTITIONS_MAX;
+use curve_api::file::mutation::{self, Failure, Mutation, Operation, Response};
+use curve_api::file::query::{self, Query, ReadOnly};
+use curve_api::proto;
 use curve_client::{Files, MdsClient};
 use curve_types::Ino;
-use curve_wire::file::PARTITIONS_MAX;
-use curve_wire::file::mutation::{self, Failure, Mutation, Operation, Response};
-use curve_wire::file::query::{self, Query, ReadOnly};
-use curve_wire::proto;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 

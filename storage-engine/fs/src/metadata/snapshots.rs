@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use curve_types::{Backoff, Ino};
-use curve_wire::file::mutation::{self, Operation};
-use curve_wire::file::{
+use curve_api::file::mutation::{self, Operation};
+use curve_api::file::{
     COPY_SNAPSHOT_PREFIX, IntentId, SNAPSHOT_FREEZE_MAX, SNAPSHOT_NAME_RULE, SNAPSHOTS_MAX,
     is_snapshot_name, now_ns, query,
 };
-use curve_wire::proto::{FileSnapshot, PrepareSnapshot, SnapshotPosition};
+use curve_api::proto::{FileSnapshot, PrepareSnapshot, SnapshotPosition};
+use curve_types::{Backoff, Ino};
 use futures::future::{join_all, try_join_all};
 use futures::{TryStreamExt, stream};
 use thiserror::Error;
@@ -115,7 +115,7 @@ fn is_charged(snapshot: &FileSnapshot) -> bool {
 
 /// Whether a name is a point to restore from, and does not only serve a volume, a copy or an export.
 pub fn is_for_users(snapshot: &FileSnapshot) -> bool {
-    is_charged(snapshot) && !curve_wire::file::is_export_name(&snapshot.name)
+    is_charged(snapshot) && !curve_api::file::is_export_name(&snapshot.name)
 }
 
 /// The bytes of file data that only this snapshot holds.

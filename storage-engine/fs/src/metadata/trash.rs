@@ -10,11 +10,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::Ino;
-use curve_wire::file::mutation;
-use curve_wire::proto::{
+use curve_api::file::mutation;
+use curve_api::proto::{
     ExpectedFile, FileAttributes, RegisterTrash, RemoveFile, RenameFile, SetAttributes,
 };
+use curve_types::Ino;
 
 pub use self::batch::{Batch, Cause};
 use super::access::{Access, copy_xattrs};

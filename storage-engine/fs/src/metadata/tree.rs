@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::file::{mutation, query};
+use curve_api::proto::{FileAttributes, ListDirectory, MakeFile};
 use curve_types::Ino;
-use curve_wire::file::{mutation, query};
-use curve_wire::proto::{FileAttributes, ListDirectory, MakeFile};
 
 use super::session::MetadataSession;
 use crate::error::FsError;

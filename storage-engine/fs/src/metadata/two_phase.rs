@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use curve_api::file::mutation::{self, Failure, Intent, Mutation, Response};
+use curve_api::file::{Conflict, IntentId, REMOTE_LOCKS_MAX, now_ns, query};
+use curve_api::proto::FileRecord;
 use curve_client::Files;
 use curve_types::{Backoff, Ino};
-use curve_wire::file::mutation::{self, Failure, Intent, Mutation, Response};
-use curve_wire::file::{Conflict, IntentId, REMOTE_LOCKS_MAX, now_ns, query};
-use curve_wire::proto::FileRecord;
 use futures::TryFutureExt;
 use futures::future::join_all;
 use tokio::sync::oneshot;

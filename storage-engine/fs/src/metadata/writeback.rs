@@ -6,10 +6,10 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::time::Duration;
 
+use curve_api::file::BATCH_MUTATIONS_MAX;
+use curve_api::file::mutation::{Failure, Kind, Mutation, Response};
 use curve_client::{BlockError, Files};
 use curve_types::Ino;
-use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};

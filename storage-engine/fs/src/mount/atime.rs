@@ -3,9 +3,9 @@
 
 use std::collections::HashMap;
 
+use curve_api::file::{BATCH_MUTATIONS_MAX, mutation, now_ns};
+use curve_api::proto::{FileAttributes, NoteAccess};
 use curve_types::Ino;
-use curve_wire::file::{BATCH_MUTATIONS_MAX, mutation, now_ns};
-use curve_wire::proto::{FileAttributes, NoteAccess};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 

@@ -1,9 +1,9 @@
 //! Resolves the file handles of `open_by_handle_at` and of NFS servers, which are inode numbers.
 //! Those are never reused. They are easy to guess, so a mount resolves only those below its root.
 
+use curve_api::file::query;
+use curve_api::proto::{FileAttributes, ListDirectory};
 use curve_types::Ino;
-use curve_wire::file::query;
-use curve_wire::proto::{FileAttributes, ListDirectory};
 
 use super::{FileSystem, View};
 use crate::error::FsError;

@@ -1,8 +1,8 @@
 //! The calls of [`FileSystem`] on open files and their data, other than the write protocol.
 
 use bytes::Bytes;
+use curve_api::proto::{AllocateFile, CopyRange};
 use curve_types::Ino;
-use curve_wire::proto::{AllocateFile, CopyRange};
 
 use super::FileSystem;
 use super::open_files::Opened;

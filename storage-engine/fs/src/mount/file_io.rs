@@ -13,11 +13,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::file::mutation::{self, Copied, Rewrites};
+use curve_api::file::{MTIME_REFRESH_AFTER, now_ns};
+use curve_api::proto::{AllocateFile, CopyRange, WriteFile};
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::file::mutation::{self, Copied, Rewrites};
-use curve_wire::file::{MTIME_REFRESH_AFTER, now_ns};
-use curve_wire::proto::{AllocateFile, CopyRange, WriteFile};
 
 use futures::{StreamExt, stream};
 use tokio::time::timeout;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::{FileAttributes, FileVersion};
 use curve_types::Ino;
-use curve_wire::proto::{FileAttributes, FileVersion};
 
 use super::open_files::{OpenFile, Opened, PageDrops};
 use super::{FileSystem, View};

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use curve_api::file::{PARTITIONS_MAX, mutation, query};
+use curve_api::proto::{LockFile, LockWait};
 use curve_client::BlockError;
 use curve_types::{Backoff, Ino};
-use curve_wire::file::{PARTITIONS_MAX, mutation, query};
-use curve_wire::proto::{LockFile, LockWait};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;

@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use curve_wire::proto::LockFile;
+use curve_api::proto::LockFile;
 
 #[derive(Default)]
 pub struct MappedWrites {

@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::Ino;
-use curve_wire::file::mutation::{self, Changed, Kind};
-use curve_wire::file::query;
-use curve_wire::proto::{
+use curve_api::file::mutation::{self, Changed, Kind};
+use curve_api::file::query;
+use curve_api::proto::{
     DirectoryEntry, FileAttributes, FileName, FileVersion, LinkFile, ListDirectory, MakeFile,
     RemoveFile, RenameFile, SetAttributes, SetXattr,
 };
+use curve_types::Ino;
 
 use super::atime::AccessTimes;
 use super::file_io::FileIo;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use curve_api::proto::{FileAttributes, FileVersion};
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::proto::{FileAttributes, FileVersion};
 use parking_lot::Mutex;
 
 use super::mapped_writes::MappedWrites;

@@ -6,10 +6,10 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use curve_api::file::BATCH_MUTATIONS_MAX;
+use curve_api::file::mutation::{Mutation, Response};
+use curve_api::proto;
 use curve_client::Files;
-use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::file::mutation::{Mutation, Response};
-use curve_wire::proto;
 use futures::future::try_join_all;
 
 use super::mapped_writes::MappedWrites;

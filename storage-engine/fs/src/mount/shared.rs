@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_api::file::{ORPHAN_REPORT_PERIOD, mutation, query};
+use curve_api::proto;
 use curve_client::clock::now;
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::file::{ORPHAN_REPORT_PERIOD, mutation, query};
-use curve_wire::proto;
 use tokio::time::sleep;
 
 use super::atime::AccessTimes;

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_client::clock::now;
-use curve_types::{Epoch, Ino};
-use curve_wire::file::query::{self, FileMap, Query};
-use curve_wire::file::{PARTITIONS_MAX, now_ns};
-use curve_wire::proto::{
+use curve_api::file::query::{self, FileMap, Query};
+use curve_api::file::{PARTITIONS_MAX, now_ns};
+use curve_api::proto::{
     DirectoryEntry, FileAttributes, FileSnapshot, ListDirectory, ReadFile, Slice,
 };
+use curve_client::clock::now;
+use curve_types::{Epoch, Ino};
 use parking_lot::Mutex;
 
 use super::FileSystem;

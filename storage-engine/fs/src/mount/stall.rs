@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
-use curve_wire::proto::FileAttributes;
+use curve_api::proto::FileAttributes;
 use tokio::sync::watch;
 
 use super::open_files::OpenFile;

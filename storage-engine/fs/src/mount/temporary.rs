@@ -49,7 +49,7 @@ impl TemporaryFiles {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::FileAttributes;
+    use curve_api::proto::FileAttributes;
 
     use super::*;
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use curve_api::file::{mutation, now_ns};
+use curve_api::proto::{ExpectedFile, FileAttributes, RemoveFile};
 use curve_types::Ino;
-use curve_wire::file::{mutation, now_ns};
-use curve_wire::proto::{ExpectedFile, FileAttributes, RemoveFile};
 use lru::LruCache;
 use parking_lot::Mutex;
 

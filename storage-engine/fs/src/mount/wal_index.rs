@@ -11,9 +11,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto::LockFile;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::proto::LockFile;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::timeout;

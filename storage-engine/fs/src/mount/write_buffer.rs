@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use curve_api::file::now_ns;
+use curve_api::proto::FileAttributes;
 use curve_types::Ino;
-use curve_wire::file::now_ns;
-use curve_wire::proto::FileAttributes;
 use tokio::task::JoinHandle;
 
 use crate::blocks::BLOCK_LEN_MAX;

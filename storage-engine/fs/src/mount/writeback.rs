@@ -4,8 +4,8 @@
 use std::io;
 use std::sync::Arc;
 
+use curve_api::file::mutation::{Changed, Kind, Mutation, WriteBack};
 use curve_types::Ino;
-use curve_wire::file::mutation::{Changed, Kind, Mutation, WriteBack};
 
 use super::open_files::OpenFiles;
 use super::uncommitted::Uncommitted;

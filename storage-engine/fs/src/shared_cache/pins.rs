@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use curve_api::file::{mutation, query};
+use curve_api::proto::{DataPolicy, FilePins, FileSlices, SharedCache, Slice};
 use curve_types::Ino;
-use curve_wire::file::{mutation, query};
-use curve_wire::proto::{DataPolicy, FilePins, FileSlices, SharedCache, Slice};
 
 use super::store::{CacheStore, is_active};
 use crate::blocks::BlockStore;

@@ -8,13 +8,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::file::mutation::{self, Operation};
+use curve_api::file::query::{self, CachePage, Query};
+use curve_api::proto::{AdmitCached, CachedBlock, ClaimFetch, DataPolicy, ListCached, SharedCache};
 use curve_client::BlockError;
 use curve_types::Ino;
-use curve_wire::file::mutation::{self, Operation};
-use curve_wire::file::query::{self, CachePage, Query};
-use curve_wire::proto::{
-    AdmitCached, CachedBlock, ClaimFetch, DataPolicy, ListCached, SharedCache,
-};
 use futures::future::try_join_all;
 use tokio::time::{error::Elapsed, timeout};
 

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::{export_name, query};
+use curve_api::proto::{self, FileAttributes, FileSnapshot, Import};
 use curve_bucket::{BucketError, Destination, Listed, Listing, Mark, Prefix};
 use curve_client::{MdsClient, VolumeBy};
 use curve_types::{ByteSize, Ino};
-use curve_wire::file::{export_name, query};
-use curve_wire::proto::{self, FileAttributes, FileSnapshot, Import};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;

@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use curve_api::file::ENTRIES_MAX;
+use curve_api::file::query::{self, Query};
+use curve_api::proto::{DirectoryEntry, FileAttributes, ListDirectory, ReadFile, SetQuota, Slice};
 use curve_client::{DataKey, MdsClient, VolumeBy};
 use curve_types::Ino;
-use curve_wire::file::ENTRIES_MAX;
-use curve_wire::file::query::{self, Query};
-use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory, ReadFile, SetQuota, Slice};
 use futures::future::try_join_all;
 
 use super::{attach, in_time};

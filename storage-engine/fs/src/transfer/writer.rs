@@ -4,13 +4,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use curve_client::{MdsClient, VolumeBy};
-use curve_types::Ino;
-use curve_wire::file::{INLINE_LEN_MAX, mutation};
-use curve_wire::proto::{
+use curve_api::file::{INLINE_LEN_MAX, mutation};
+use curve_api::proto::{
     AllocateFile, FileAttributes, FileName, FileQuota, LinkFile, MakeFile, Origin, RemoveFile,
     RenameFile, SetAttributes, SetQuota, SetXattr, Slice, WriteFile,
 };
+use curve_client::{MdsClient, VolumeBy};
+use curve_types::Ino;
 
 use super::{attach, in_time};
 use crate::data_path::DataPath;

@@ -7,10 +7,10 @@ use std::mem::take;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use curve_api::proto::{self, WrappedKey};
 use curve_crypto::{Context, SecretKey, UnitCipher};
 use curve_wire::auth::{Key, SharedKey};
 use curve_wire::pki::CLUSTER_KEY_FILE;
-use curve_wire::proto::{self, WrappedKey};
 use parking_lot::RwLock;
 use prost::Message;
 

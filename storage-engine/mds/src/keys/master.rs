@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use curve_api::proto::WrappedKey;
 use curve_crypto::{Context, KEY_LEN, SecretKey, UnitCipher};
 use curve_wire::pki::MASTER_KEY_FILE;
-use curve_wire::proto::WrappedKey;
 
 use super::file::{self, NamedKey};
 use super::vault::{self, TokenReport, Vault};

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::proto::{KeyStatus, MasterKeyUse, RetiredKeys, WrappedKey};
 use curve_types::abbreviate;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{KeyStatus, MasterKeyUse, RetiredKeys, WrappedKey};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::feature_level::Feature;
+use curve_api::file::is_export_name;
+use curve_api::policy::is_staging_volume;
+use curve_api::proto::Origin;
 use curve_types::{SessionId, VolumeId};
-use curve_wire::feature_level::Feature;
-use curve_wire::file::is_export_name;
-use curve_wire::policy::is_staging_volume;
-use curve_wire::proto::Origin;
 use tokio::time::{Instant, sleep};
 
 use crate::log::{WireId, command::Kind};

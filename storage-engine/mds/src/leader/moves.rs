@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::feature_level::Feature;
 use curve_types::{CopysetId, Epoch, VolumeId};
-use curve_wire::feature_level::Feature;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 

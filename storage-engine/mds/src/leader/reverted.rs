@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use curve_api::proto::PeerDescription;
 use curve_types::DeviceId;
-use curve_wire::proto::PeerDescription;
 
 use crate::log::{self, WireId, command::Kind};
 use crate::node::Node;

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::proto::{Reference, VolumeClaim};
 use curve_types::VolumeId;
-use curve_wire::proto::{Reference, VolumeClaim};
 use parking_lot::RwLock;
 
 use crate::log::WireId;

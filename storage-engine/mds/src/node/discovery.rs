@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use curve_api::proto::{DeviceAddress, ScrapeTarget};
 use curve_types::DeviceId;
-use curve_wire::proto::{DeviceAddress, ScrapeTarget};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 

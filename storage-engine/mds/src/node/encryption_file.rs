@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::EncryptionMode;
 use curve_raft::in_thread;
 use curve_wire::encryption::Encryption;
-use curve_wire::proto::EncryptionMode;
 use parking_lot::Mutex;
 
 use crate::state_machine::SharedState;

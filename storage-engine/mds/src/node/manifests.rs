@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use curve_wire::proto::{Manifest, Manifests};
+use curve_api::proto::{Manifest, Manifests};
 use parking_lot::Mutex;
 use prost::Message;
 use sha2::{Digest, Sha256};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use curve_api::proto::mds_peer_client::MdsPeerClient;
+use curve_api::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use curve_raft::Resolve;
 use curve_types::DeviceId;
-use curve_wire::proto::mds_peer_client::MdsPeerClient;
-use curve_wire::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use curve_wire::tls::{self, Certificates};
 use parking_lot::Mutex;
 use tonic::Status;

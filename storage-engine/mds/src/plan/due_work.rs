@@ -1,9 +1,9 @@
 //! Lists the background work that is due, so that `view::delays` can time it, and turns on the
 //! metadata copies that were never set up.
 
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{CopySchedule, PolicyChange};
 use curve_types::VolumeId;
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{CopySchedule, PolicyChange};
 
 use super::scrub::{is_due, is_paused};
 use crate::log::{self, WireId, command::Kind};

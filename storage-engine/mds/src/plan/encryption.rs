@@ -3,9 +3,9 @@
 //! While the mode is `Enabling`, every process replaces its plain connections. It becomes `Required`
 //! once no server has one left, so that the step cuts nothing off.
 
+use curve_api::feature_level::Feature;
+use curve_api::proto::{EncryptionMode, EncryptionReport, EncryptionStatus};
 use curve_types::abbreviate;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{EncryptionMode, EncryptionReport, EncryptionStatus};
 
 use super::feature_level;
 use crate::state::State;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use curve_api::feature_level::{FLOOR, SUPPORTED};
+use curve_api::proto::{Build, FeatureStatus, MemberBuild};
 use curve_types::{DeviceId, abbreviate};
-use curve_wire::feature_level::{FLOOR, SUPPORTED};
-use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
 
 use crate::state::{Device, State};

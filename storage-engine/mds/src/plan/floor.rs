@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, FLOOR, FLOOR_REMEDY};
-use curve_wire::proto::{Build, PeerDescription};
+use curve_api::feature_level::{FILE_SYSTEM_FORMAT_1, FLOOR, FLOOR_REMEDY};
+use curve_api::proto::{Build, PeerDescription};
 
 use crate::log::{WireId, command::Kind};
 use crate::state::State;

@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::proto::{DeviceFill, HostRoom, LocalRooms};
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, VolumeId};
-use curve_wire::proto::{DeviceFill, HostRoom, LocalRooms};
 
 use super::load::Load;
 use super::placement::FORM_TIMEOUT;

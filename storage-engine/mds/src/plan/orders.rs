@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use curve_api::proto;
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::proto;
 
 use super::local;
 use super::recover::{may_drop_discarded, next_members, recovery_orders, shares_history};

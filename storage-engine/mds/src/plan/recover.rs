@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use curve_api::proto;
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::proto;
 
 use super::load::Load;
 use super::repair::{choose, has_space_for};

@@ -175,7 +175,7 @@ pub fn replacement(id: CopysetId, joining: Joining) -> log::Replacement {
 pub fn has_space_for(view: ClusterView<'_>, device: DeviceId, bytes: u64) -> bool {
     view.soft_state.devices.get(&device).is_some_and(|seen| {
         seen.used.saturating_add(bytes) <= seen.share_of_capacity(REPAIR_FULL_PERCENT)
-            && seen.records_fill() < curve_wire::proto::RecordsFill::Full
+            && seen.records_fill() < curve_api::proto::RecordsFill::Full
     })
 }
 

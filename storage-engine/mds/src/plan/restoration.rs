@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use curve_api::proto::{MdsCopy, MdsCopyStamp};
 use curve_types::ClusterId;
-use curve_wire::proto::{MdsCopy, MdsCopyStamp};
 
 use super::{feature_level, floor};
 use crate::log::{Command, DeviceInfo, command::Kind};

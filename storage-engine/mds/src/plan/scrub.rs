@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use curve_api::proto::{ScrubOrder, ScrubReport};
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::proto::{ScrubOrder, ScrubReport};
 
 use crate::log::{self, WireId, command::Kind};
 use crate::state::{Copyset, RunningScrub, Scheduler};

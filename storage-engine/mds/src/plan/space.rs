@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::DeviceFill;
 use curve_types::DeviceId;
-use curve_wire::proto::DeviceFill;
 
 use crate::state::Copyset;
 use crate::view::ClusterView;

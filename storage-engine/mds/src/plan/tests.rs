@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use curve_api::proto;
 use curve_types::{ClusterId, CopysetId, DeviceId, VolumeId};
-use curve_wire::proto;
 use proptest::prelude::*;
 
 use self::world::{Group, World, device};
@@ -310,7 +310,7 @@ fn a_device_leads_nothing_while_its_wal_is_full() {
     world.settle(10);
     assert_eq!(world.led(device(2)), 0);
     let status = crate::status::health::cluster_status(world.view(), &[]);
-    assert_eq!(status.health(), curve_wire::proto::Health::Warn);
+    assert_eq!(status.health(), curve_api::proto::Health::Warn);
     let is_reported = |message: &String| message.starts_with("chunkserver cs-1 has a full WAL");
     assert!(status.messages.iter().any(is_reported), "{:?}", status.messages);
     world.full_wals.clear();
@@ -709,7 +709,7 @@ fn leaders_get_no_more_credit_than_a_smaller_follower_has_room() {
 
 #[test]
 fn a_full_records_disk_is_reported_to_leaders_and_in_the_status() {
-    use curve_wire::proto::{Health, RecordsDisk, RecordsFill};
+    use curve_api::proto::{Health, RecordsDisk, RecordsFill};
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     for (fill, health, expected) in [

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::feature_level::Feature;
 use curve_types::{DeviceId, PoolId};
-use curve_wire::feature_level::Feature;
 
 use crate::state::{Device, FailureDomain, Pool, ZoneSizes};
 use crate::view::ClusterView;

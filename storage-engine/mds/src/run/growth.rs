@@ -3,10 +3,10 @@
 //! A device grows before its store is open, but the feature level is in that store. So a running MDS
 //! notes in the superblock that the level allows growth, and its next start relies on that.
 
+use curve_api::feature_level::Feature;
+use curve_api::proto::PendingGrowth;
 use curve_raft::device::{Growth, Obstacle, Store, StoreError};
 use curve_raft::in_thread;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::PendingGrowth;
 
 use crate::node::Node;
 use crate::node::peers::POLL_INTERVAL;

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 
+use curve_api::proto::mds_admin_client::MdsAdminClient;
+use curve_api::proto::{ClusterStatus, CreatePoolRequest, GetStatusRequest, ListPoolsRequest};
 use curve_raft::ReadPolicy;
 use curve_store::SimDisk;
 use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, generate_cluster_key, write_private};
-use curve_wire::proto::mds_admin_client::MdsAdminClient;
-use curve_wire::proto::{ClusterStatus, CreatePoolRequest, GetStatusRequest, ListPoolsRequest};
 use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{oneshot, watch};

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{CopysetId, PoolId};
-use curve_wire::feature_level::{FLOOR, Feature};
-use curve_wire::pki::Role;
-use curve_wire::proto::mds_admin_server::MdsAdmin;
-use curve_wire::proto::{
+use curve_api::feature_level::{FLOOR, Feature};
+use curve_api::proto::mds_admin_server::MdsAdmin;
+use curve_api::proto::{
     ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, EncryptionMode,
     FenceNodeRequest, FenceNodeResponse, GetScrubsRequest, GetStatusRequest,
     HoldFeatureLevelRequest, HoldFeatureLevelResponse, ListCopysetsRequest, ListCopysetsResponse,
@@ -19,6 +17,8 @@ use curve_wire::proto::{
     SetEncryptionRequest, SetEncryptionResponse, SetNodesResponse, SetScrubScheduleRequest,
     SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
 };
+use curve_types::{CopysetId, PoolId};
+use curve_wire::pki::Role;
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;

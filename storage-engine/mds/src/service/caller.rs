@@ -1,7 +1,7 @@
 //! Authenticates callers by their client certificate and checks their role.
 
+use curve_api::file::host_of;
 use curve_types::{ByteSize, Portal, VolumeId};
-use curve_wire::file::host_of;
 use curve_wire::nodes::Agent;
 use curve_wire::pki::{ANY_NAME, Role, peer_identity, peer_volumes};
 use http_body_util::{BodyExt, LengthLimitError, Limited};

@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use curve_types::{LimitsChange, SessionId, VolumeId};
-use curve_wire::claims::{is_within, split_path};
-use curve_wire::feature_level::Feature;
-use curve_wire::pki::Role;
-use curve_wire::proto::mds_claims_server::MdsClaims;
-use curve_wire::proto::update_path_request::Change;
-use curve_wire::proto::{
+use curve_api::claims::{is_within, split_path};
+use curve_api::feature_level::Feature;
+use curve_api::proto::mds_claims_server::MdsClaims;
+use curve_api::proto::update_path_request::Change;
+use curve_api::proto::{
     ClaimDetails, ClaimReport, ClaimedPaths, DescribeClaimsRequest, DirectoryReport, MountSettings,
     MountedPath, NameSnapshotsRequest, NamedSnapshot, Reference, SnapshotNames, UpdatePathRequest,
     UpdatePathResponse, VolumeClaim,
 };
+use curve_types::{LimitsChange, SessionId, VolumeId};
+use curve_wire::pki::Role;
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;

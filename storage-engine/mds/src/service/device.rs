@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use curve_types::{ClusterId, CopysetId, DeviceId};
-use curve_wire::pki::Role;
-use curve_wire::proto;
-use curve_wire::proto::mds_device_server::MdsDevice;
-use curve_wire::proto::{
+use curve_api::proto;
+use curve_api::proto::mds_device_server::MdsDevice;
+use curve_api::proto::{
     Build, GiveUpRequest, GiveUpResponse, HeartbeatRequest, HeartbeatResponse, MdsCopy,
     RegisterRequest, RegisterResponse, ReplicaReport,
 };
+use curve_types::{ClusterId, CopysetId, DeviceId};
+use curve_wire::pki::Role;
 use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;

@@ -5,17 +5,17 @@ mod imports;
 pub(super) mod restore;
 use std::collections::BTreeMap;
 
-use curve_bucket::{Bucket, BucketError, Objects, find_copies};
-use curve_types::{CHUNK_SIZE, DEFAULT_POOL, DeviceId, PoolId, SessionId, VolumeId};
-use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
-use curve_wire::pki::Role;
-use curve_wire::proto::mds_file_system_server::MdsFileSystem;
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{
+use curve_api::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
+use curve_api::proto::mds_file_system_server::MdsFileSystem;
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{
     self, Build, ChangeKeysRequest, ChangePolicyRequest, CopySchedule, CreateFileSystemRequest,
     DataPolicy, DeleteFileSystemRequest, DeleteFileSystemResponse, FileSystemJobs, FileSystemRef,
     ListFileSystemsRequest, ListFileSystemsResponse, MountDefaults, SetMountDefaultsRequest,
 };
+use curve_bucket::{Bucket, BucketError, Objects, find_copies};
+use curve_types::{CHUNK_SIZE, DEFAULT_POOL, DeviceId, PoolId, SessionId, VolumeId};
+use curve_wire::pki::Role;
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;

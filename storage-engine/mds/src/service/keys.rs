@@ -1,12 +1,12 @@
 //! The `MdsKeys` service, and who gets which key.
 
 use bytes::Bytes;
+use curve_api::policy::tenant_name;
+use curve_api::proto::mds_keys_server::MdsKeys;
+use curve_api::proto::{DataKey, GetDataKeyRequest, UnwrapKeyRequest, WrappedKey};
 use curve_crypto::SecretKey;
 use curve_types::{SessionId, VolumeId};
 use curve_wire::pki::Role;
-use curve_wire::policy::tenant_name;
-use curve_wire::proto::mds_keys_server::MdsKeys;
-use curve_wire::proto::{DataKey, GetDataKeyRequest, UnwrapKeyRequest, WrappedKey};
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;

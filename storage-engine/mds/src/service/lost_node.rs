@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use curve_api::proto::{FenceNodeRequest, FenceNodeResponse};
 use curve_types::VolumeId;
-use curve_wire::proto::{FenceNodeRequest, FenceNodeResponse};
 use futures::{StreamExt, stream};
 use tonic::Status;
 

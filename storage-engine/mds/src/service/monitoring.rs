@@ -1,13 +1,13 @@
 //! The `MdsMonitoring` service: claims, copies of PersistentVolumes, and scrape targets.
 
-use curve_raft::in_thread;
-use curve_wire::pki::Role;
-use curve_wire::proto::mds_monitoring_server::MdsMonitoring;
-use curve_wire::proto::{
+use curve_api::proto::mds_monitoring_server::MdsMonitoring;
+use curve_api::proto::{
     CheckUnreferencedResponse, ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest,
     Manifest, Manifests, Reference, SaveManifestsRequest, SaveManifestsResponse, ScrapeTargets,
     SetClaimsResponse, VolumeClaims,
 };
+use curve_raft::in_thread;
+use curve_wire::pki::Role;
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::proto::{CreateVolumeRequest, MoveToPoolRequest};
 use curve_types::VolumeId;
-use curve_wire::feature_level::Feature;
-use curve_wire::proto::{CreateVolumeRequest, MoveToPoolRequest};
 use tonic::Status;
 
 use super::Service;

@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, OnceLock};
 
+use curve_api::proto::mds_peer_server::MdsPeer;
+use curve_api::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use curve_raft::RaftHost;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::pki::Role;
-use curve_wire::proto::mds_peer_server::MdsPeer;
-use curve_wire::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 

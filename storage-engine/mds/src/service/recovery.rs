@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::RecoverCopysetsRequest;
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::proto::RecoverCopysetsRequest;
 use tonic::Status;
 
 use crate::log::{self, WireId, command::Kind};

@@ -1,9 +1,9 @@
 //! Confines a tenant's credential to what the tenant owns. Everything else looks absent to it.
 
+use curve_api::policy::DEFAULT_TENANT;
+use curve_api::proto::{VolumeRef, volume_ref};
 use curve_types::VolumeId;
 use curve_wire::pki::Role;
-use curve_wire::policy::DEFAULT_TENANT;
-use curve_wire::proto::{VolumeRef, volume_ref};
 use tonic::{Request, Status};
 
 use super::Service;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{Epoch, SessionId, VolumeId};
-use curve_wire::auth::{Principal, session_key};
-use curve_wire::feature_level::Feature;
-use curve_wire::file::host_of;
-use curve_wire::pki::Role;
-use curve_wire::proto::{
+use curve_api::feature_level::Feature;
+use curve_api::file::host_of;
+use curve_api::proto::{
     self, AttachRequest, DetachRequest, RenewSessionRequest, RenewSessionResponse,
 };
+use curve_types::{Epoch, SessionId, VolumeId};
+use curve_wire::auth::{Principal, session_key};
+use curve_wire::pki::Role;
 use tonic::{Response, Status};
 
 use super::caller::Caller;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::proto::{RestoreClusterRequest, RestoreClusterResponse};
 use curve_raft::in_thread;
 use curve_types::ByteSize;
-use curve_wire::proto::{RestoreClusterRequest, RestoreClusterResponse};
 use tonic::Status;
 
 use crate::node::{Node, unix_ms};

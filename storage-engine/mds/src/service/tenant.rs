@@ -1,15 +1,15 @@
 //! The `MdsTenant` service.
 
 use bytes::Bytes;
-use curve_types::VolumeId;
-use curve_wire::feature_level::Feature;
-use curve_wire::pki::Role;
-use curve_wire::proto::mds_tenant_server::MdsTenant;
-use curve_wire::proto::{
+use curve_api::feature_level::Feature;
+use curve_api::proto::mds_tenant_server::MdsTenant;
+use curve_api::proto::{
     AssignRequest, ChargeDirectoryRequest, CheckNamespaceRequest, DeleteTenantRequest,
     ListTenantsRequest, ListTenantsResponse, Owner, RevokeTenantRequest, SetTenantRequest,
     TakeTokensRequest, TakeTokensResponse, Tenant, TenantDone, TenantStatus, VolumeClaim, owner,
 };
+use curve_types::VolumeId;
+use curve_wire::pki::Role;
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use curve_api::feature_level::{FLOOR, SUPPORTED};
+use curve_api::proto::mds_admin_client::MdsAdminClient;
+use curve_api::proto::mds_device_client::MdsDeviceClient;
+use curve_api::proto::mds_topology_client::MdsTopologyClient;
+use curve_api::proto::mds_volume_client::MdsVolumeClient;
+use curve_api::proto::{self, Build, VolumeRef, volume_ref};
 use curve_testbed::script;
 use curve_types::{CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
 use curve_wire::chunk::{ChunkError, Command};
-use curve_wire::feature_level::{FLOOR, SUPPORTED};
 use curve_wire::pki::{Authority, Role};
-use curve_wire::proto::mds_admin_client::MdsAdminClient;
-use curve_wire::proto::mds_device_client::MdsDeviceClient;
-use curve_wire::proto::mds_topology_client::MdsTopologyClient;
-use curve_wire::proto::mds_volume_client::MdsVolumeClient;
-use curve_wire::proto::{self, Build, VolumeRef, volume_ref};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;

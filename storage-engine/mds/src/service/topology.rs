@@ -2,9 +2,9 @@
 
 use std::pin::Pin;
 
+use curve_api::proto::mds_topology_server::MdsTopology;
+use curve_api::proto::{Topology, WatchRequest};
 use curve_wire::pki::Role;
-use curve_wire::proto::mds_topology_server::MdsTopology;
-use curve_wire::proto::{Topology, WatchRequest};
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};

@@ -4,12 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{DEFAULT_POOL, LimitsChange, Portal, VolumeId};
-use curve_wire::claims::EXCLUSIVE_OF_MAX;
-use curve_wire::feature_level::Feature;
-use curve_wire::pki::Role;
-use curve_wire::proto::mds_volume_server::MdsVolume;
-use curve_wire::proto::{
+use curve_api::claims::EXCLUSIVE_OF_MAX;
+use curve_api::feature_level::Feature;
+use curve_api::proto::mds_volume_server::MdsVolume;
+use curve_api::proto::{
     self, AttachRequest, CreateSnapshotsRequest, CreateSnapshotsResponse, CreateVolumeRequest,
     DeleteVolumeRequest, DeleteVolumeResponse, DetachRequest, DetachResponse, GetUsageRequest,
     GetUsageResponse, ListSnapshotsRequest, ListVolumesRequest, ListVolumesResponse, NewSnapshot,
@@ -17,6 +15,8 @@ use curve_wire::proto::{
     ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest, UnpublishResponse,
     VolumeRef, VolumeUsage, volume_ref,
 };
+use curve_types::{DEFAULT_POOL, LimitsChange, Portal, VolumeId};
+use curve_wire::pki::Role;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 

@@ -1,8 +1,8 @@
 //! Describes volumes and their sessions in replies.
 
 use bytes::Bytes;
+use curve_api::proto;
 use curve_types::{SessionId, VolumeId};
-use curve_wire::proto;
 
 use crate::log::WireId;
 use crate::state::{Session, Volume};

@@ -1,7 +1,7 @@
 //! Command dispatch and deduplication, and the invariants that hold between commands.
 
+use curve_api::proto::EncryptionMode;
 use curve_types::ClusterId;
-use curve_wire::proto::EncryptionMode;
 
 use super::refusal::{Applied, device_id, done, malformed, validate_name, volume_id};
 use super::{Cluster, Reason, Refusal, State};

@@ -14,8 +14,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::feature_level::Feature;
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
-use curve_wire::feature_level::Feature;
 
 use super::{Copysets, Devices, FailureDomain, Pools, Reason, Refusal, Volume, Volumes, ZoneSizes};
 

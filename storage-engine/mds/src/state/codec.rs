@@ -7,9 +7,9 @@ use std::borrow::Cow;
 use std::mem::take;
 
 use bytes::Bytes;
+use curve_api::feature_level::SUPPORTED;
 use curve_types::{ClusterId, CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
 use curve_wire::chunk::Seal;
-use curve_wire::feature_level::SUPPORTED;
 use prost::Message;
 use thiserror::Error;
 

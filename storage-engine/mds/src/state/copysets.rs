@@ -5,11 +5,11 @@ mod copyset;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use curve_api::file::PARTITIONS_MAX;
 use curve_types::{
     CHUNK_SIZE, ChunkIndex, ChunkKey, CopysetId, DeviceId, PoolId, SHARDS_PER_POOL,
     SHARDS_PER_VOLUME, ShardRange, StripeUnit, VolumeId, chunk_shard,
 };
-use curve_wire::file::PARTITIONS_MAX;
 
 pub use copyset::{Copyset, Joining};
 

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use curve_wire::file::host_of;
-use curve_wire::proto::{ListedNode, Nodes};
+use curve_api::file::host_of;
+use curve_api::proto::{ListedNode, Nodes};
 
 use super::refusal::{Applied, done};
 use super::{Reason, Refusal, State};

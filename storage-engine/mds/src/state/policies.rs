@@ -4,11 +4,11 @@
 mod copies;
 mod imports;
 
+use curve_api::feature_level::Feature;
+use curve_api::policy::{WARMUP_PATH_BYTES_MAX, check_path, check_rate};
+use curve_api::proto::policy_change::Kind;
+use curve_api::proto::{DataPolicy, LifecycleRule, SharedCache, Warmup, WarmupProgress};
 use curve_types::{ByteSize, VolumeId};
-use curve_wire::feature_level::Feature;
-use curve_wire::policy::{WARMUP_PATH_BYTES_MAX, check_path, check_rate};
-use curve_wire::proto::policy_change::Kind;
-use curve_wire::proto::{DataPolicy, LifecycleRule, SharedCache, Warmup, WarmupProgress};
 
 use super::refusal::{Applied, invalid, validate_name, volume_id};
 use super::volumes::DATA_SIZE;

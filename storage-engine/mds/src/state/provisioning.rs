@@ -2,10 +2,10 @@
 //! of pools and the quotas of tenants.
 
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::policy::tenant_name;
+use curve_api::proto::{DataPolicy, Origin, TenantUsage, policy_change};
 use curve_types::{ByteSize, CHUNK_SIZE, Epoch, PoolId, VOLUME_SIZE_MAX, VolumeId};
-use curve_wire::feature_level::Feature;
-use curve_wire::policy::tenant_name;
-use curve_wire::proto::{DataPolicy, Origin, TenantUsage, policy_change};
 
 use super::Tenants;
 use super::limits::{load_limits, validate_limits};

@@ -3,8 +3,8 @@
 //!
 //! Version 0.3.0 was the last to log them.
 
+use curve_api::feature_level::FILE_SYSTEM_FORMAT_1;
 use curve_types::PoolId;
-use curve_wire::feature_level::FILE_SYSTEM_FORMAT_1;
 
 use super::{FailureDomain, Reason, Refusal, State};
 

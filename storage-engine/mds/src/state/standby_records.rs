@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::{StandbyRecord, StandbyRecordChange};
 use curve_types::ByteSize;
-use curve_wire::proto::{StandbyRecord, StandbyRecordChange};
 
 use super::refusal::{Applied, done};
 use super::{Reason, Refusal};

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::policy::{DEFAULT_TENANT, Resource, tenant_name};
+use curve_api::proto::{QuotaCeiling, Tenant, TenantStatus, TenantUsage};
 use curve_types::VolumeId;
-use curve_wire::policy::{DEFAULT_TENANT, Resource, tenant_name};
-use curve_wire::proto::{QuotaCeiling, Tenant, TenantStatus, TenantUsage};
 
 use super::refusal::{Applied, Reason, Refusal, done, invalid};
 use super::volumes::{Volume, Volumes};

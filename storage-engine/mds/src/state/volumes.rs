@@ -13,9 +13,9 @@ mod volume;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use curve_api::policy::is_staging_volume;
+use curve_api::proto::Origin;
 use curve_types::{Epoch, LimitsChange, PoolId, VolumeId};
-use curve_wire::policy::is_staging_volume;
-use curve_wire::proto::Origin;
 
 pub(super) use file_systems::DATA_SIZE;
 pub use file_systems::FileSystem;

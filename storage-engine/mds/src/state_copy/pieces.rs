@@ -2,8 +2,8 @@
 //! compressed and sent again.
 
 use bytes::Bytes;
+use curve_api::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 use curve_types::ByteSize;
-use curve_wire::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 use sha2::{Digest, Sha256};
 
 use super::{STATE_BYTES_MAX, StateFile};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use curve_api::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 use curve_types::{ClusterId, DeviceId, PoolId, VolumeId};
-use curve_wire::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 use prost::Message;
 
 use super::*;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::Backlog;
 use curve_types::DeviceId;
-use curve_wire::proto::Backlog;
 
 use crate::view::ClusterView;
 use crate::view::sizes::Sizes;

@@ -1,7 +1,7 @@
 //! Builds the reply to `curve copyset list`. Pure.
 
+use curve_api::proto::{CopysetStatus, Health, ReplicaStatus};
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};
 
 use crate::log::WireId;
 use crate::plan::{

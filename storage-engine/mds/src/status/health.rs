@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::proto::{self, RecordsFill};
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
-use curve_wire::proto::{self, RecordsFill};
 
 use super::backlog::Backlogs;
 use super::jobs::job_messages;

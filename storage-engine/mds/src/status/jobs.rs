@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use curve_api::proto::DataPolicy;
 use curve_types::{CHUNK_SIZE, CopysetId, VolumeId, abbreviate};
-use curve_wire::proto::DataPolicy;
 
 use crate::plan::{SCRUB_PERIOD, due_metadata_copy};
 use crate::state::Volume;

@@ -8,8 +8,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::{ClusterStatus, DeviceStatus, Duty, Health, KeyStatus, PoolStatus};
 use curve_types::VolumeId;
-use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, Health, KeyStatus, PoolStatus};
 use curve_wire::telemetry::{Exposition, Labels, Registry, on_scrape};
 use parking_lot::Mutex;
 use tokio::sync::Notify;

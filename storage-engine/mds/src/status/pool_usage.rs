@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::{DeviceFill, Health};
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
-use curve_wire::proto::{DeviceFill, Health};
 
 use crate::state::DeviceShare;
 use crate::view::sizes::Sizes;

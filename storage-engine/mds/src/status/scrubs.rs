@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::proto;
 use curve_types::{CopysetId, DeviceId, abbreviate};
-use curve_wire::proto;
 
 use crate::log::WireId;
 use crate::plan::{is_due, is_open, scrub_report};

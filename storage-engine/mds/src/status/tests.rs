@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{self, CopySchedule, CopyStatus, Health, JobProblem, LifecycleRun};
 use curve_types::{CHUNK_SIZE, CopysetId, DeviceId, VolumeId};
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{self, CopySchedule, CopyStatus, Health, JobProblem, LifecycleRun};
 
 use super::health::cluster_status;
 use super::jobs::file_system_problems;

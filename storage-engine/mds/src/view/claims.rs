@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use curve_api::proto::{DirectoryUsage, IoRates, MountedPath};
 use curve_types::{SessionId, VolumeId};
-use curve_wire::proto::{DirectoryUsage, IoRates, MountedPath};
 
 #[derive(Clone, Debug, Default)]
 pub struct Directories {
@@ -38,6 +38,6 @@ pub fn users<'a>(
             "" => own,
             _ => *view.soft_state.directories.mounts.get(id)?.get(path)?,
         };
-        Some((curve_wire::file::host_of(&session.node), rates))
+        Some((curve_api::file::host_of(&session.node), rates))
     })
 }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::RecordsFill;
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
-use curve_wire::proto::RecordsFill;
 
 use super::ClusterView;
 use crate::state::{Capacity, Copyset, State};

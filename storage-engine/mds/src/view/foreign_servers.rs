@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::proto::{MdsCopy, MdsCopyStamp};
 use curve_types::ClusterId;
-use curve_wire::proto::{MdsCopy, MdsCopyStamp};
 
 use super::{ClusterView, Moment};
 use crate::log::DeviceInfo;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::proto::JobProblem;
 use curve_types::VolumeId;
-use curve_wire::proto::JobProblem;
 
 use super::Moment;
 use crate::log::WireId;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_api::proto::MdsCopy;
 use curve_types::DeviceId;
-use curve_wire::proto::MdsCopy;
 
 use super::{ClusterView, Moment};
 use crate::state_copy::StateCopy;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::{Health, LocalPlacement, LocalState};
 use curve_types::{ByteSize, CopysetId, DeviceId};
-use curve_wire::proto::{Health, LocalPlacement, LocalState};
 
 use super::{ClusterView, Condition, Report};
 use crate::state::{Copyset, Volume};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::proto::NearDevices;
 use curve_types::{DeviceId, SessionId, VolumeId};
-use curve_wire::proto::NearDevices;
 
 use super::ClusterView;
 use crate::log::WireId;

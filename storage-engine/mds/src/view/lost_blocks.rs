@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::feature_level::Feature;
+use curve_api::proto;
 use curve_types::{CopysetId, DeviceId, VolumeId};
-use curve_wire::feature_level::Feature;
-use curve_wire::proto;
 
 use super::ClusterView;
 use crate::log::WireId;

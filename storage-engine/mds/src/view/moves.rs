@@ -1,7 +1,7 @@
 //! The progress of moves to other pools, for replies, health and the clients' rate limits. Pure.
 
+use curve_api::proto::PoolMove;
 use curve_types::{BLOCK_SIZE, VolumeLimits};
-use curve_wire::proto::PoolMove;
 
 use super::{ClusterView, SoftState, local_volumes};
 use crate::state::Volume;

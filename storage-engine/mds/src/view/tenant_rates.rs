@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::proto::TenantRates;
 use curve_types::TokenBucket;
-use curve_wire::proto::TenantRates;
 
 use super::{Moment, SoftState};
 use crate::state::{State, Volume, VolumeKind};

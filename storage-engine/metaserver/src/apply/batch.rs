@@ -7,9 +7,9 @@ use std::collections::btree_map::Entry;
 use std::{io, iter};
 
 use bytes::Bytes;
+use curve_api::file::mutation::{Failure, Kind, Mutation, Response};
+use curve_api::file::{Conflict, IntentId};
 use curve_types::Ino;
-use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
-use curve_wire::file::{Conflict, IntentId};
 
 use crate::apply::two_phase;
 use crate::ops::delegation;

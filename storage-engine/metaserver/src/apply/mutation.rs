@@ -1,9 +1,7 @@
 //! Executes one mutation against a partition's records, by calling the operation for its kind.
 
+use curve_api::file::mutation::{Granted, InodeNumbers, Kind, Mutation, Numbers, Output, Response};
 use curve_types::Ino;
-use curve_wire::file::mutation::{
-    Granted, InodeNumbers, Kind, Mutation, Numbers, Output, Response,
-};
 
 use crate::Errno;
 use crate::ops::data::{blocks, cache_index, content, fragmented, inline};

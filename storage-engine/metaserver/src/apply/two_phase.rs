@@ -16,10 +16,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use curve_api::file::IntentId;
+use curve_api::file::mutation::{self as protocol, Failure, Kind, Mutation, Output, Response};
+use curve_api::proto::{FileRecord, IntentRecords};
 use curve_types::Ino;
-use curve_wire::file::IntentId;
-use curve_wire::file::mutation::{self as protocol, Failure, Kind, Mutation, Output, Response};
-use curve_wire::proto::{FileRecord, IntentRecords};
 use prost::Message;
 
 use crate::Key;

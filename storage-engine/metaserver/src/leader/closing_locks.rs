@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::proto::LockFile;
 use curve_types::SessionId;
-use curve_wire::proto::LockFile;
 use tokio::time::Instant;
 
 /// Time from the announcement until the unlock arrives, on a busy node. If another descriptor keeps

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use curve_wire::proto::LockWait;
+use curve_api::proto::LockWait;
 use tokio::time::Instant;
 
 /// A cycle counts only if all its waits are reported again this long after it closed. An edge

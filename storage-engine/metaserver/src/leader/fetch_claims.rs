@@ -3,9 +3,9 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use curve_api::file::FILL_TIMEOUT;
+use curve_api::proto::ClaimFetch;
 use curve_types::{SessionId, VolumeId};
-use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::proto::ClaimFetch;
 use tokio::time::Instant;
 
 use crate::errno::Errno;

@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 
+use curve_api::file::mutation::Kind;
+use curve_api::proto::ImportEntry;
 use curve_types::{CHUNK_SIZE, Ino, VolumeId};
-use curve_wire::file::mutation::Kind;
-use curve_wire::proto::ImportEntry;
 
 use crate::ops::imported::PARTS_MAX;
 use crate::ops::quota;

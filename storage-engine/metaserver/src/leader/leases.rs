@@ -14,10 +14,10 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::time::Duration;
 
+use curve_api::file::{LEASE, ORPHAN_TIMEOUT};
+use curve_api::proto::{Invalidation, RenewLease};
 use curve_types::planted::{self, Bug};
 use curve_types::{Ino, SessionId, VolumeId};
-use curve_wire::file::{LEASE, ORPHAN_TIMEOUT};
-use curve_wire::proto::{Invalidation, RenewLease};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};

@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use curve_api::file::ORPHAN_TIMEOUT;
 use curve_types::{ChunkKey, SessionId};
-use curve_wire::file::ORPHAN_TIMEOUT;
 use tokio::time::Instant;
 
 /// By partition and session: the last report's number, and when the last two arrived. A mount

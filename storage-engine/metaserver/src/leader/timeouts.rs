@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use curve_api::file::RESERVATION_TTL;
+use curve_api::proto::RecordStamp;
 use curve_types::{SessionId, VolumeId};
-use curve_wire::file::RESERVATION_TTL;
-use curve_wire::proto::RecordStamp;
 use tokio::time::Instant;
 
 use crate::{ABANDONED_LOCK_TIMEOUT_NS, GRANT_TIMEOUT_NS};

@@ -2,10 +2,10 @@
 //! the files that it creates in it, and writes the mutations back later. Other sessions can neither
 //! read nor modify it until the delegation is returned, or revoked from an unresponsive owner.
 
+use curve_api::file::BATCH_MUTATIONS_MAX;
+use curve_api::file::mutation::{Kind, Mutation, Output, Response, WriteBack};
+use curve_api::proto::WriteFile;
 use curve_types::{Ino, SessionId};
-use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::file::mutation::{Kind, Mutation, Output, Response, WriteBack};
-use curve_wire::proto::WriteFile;
 use prost::Message;
 
 use crate::ops::data::content;

@@ -10,10 +10,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use curve_api::feature_level::Feature;
+use curve_api::file::{PARTITIONS_MAX, REMOTE_LOCKS_MAX};
+use curve_api::proto::{Expired, LockFile};
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
-use curve_wire::file::{PARTITIONS_MAX, REMOTE_LOCKS_MAX};
-use curve_wire::proto::{Expired, LockFile};
 
 use crate::ops::replay;
 use crate::ops::transaction::Transaction;

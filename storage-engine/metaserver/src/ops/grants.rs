@@ -1,7 +1,7 @@
 //! Quota reservations. A mount obtains a *grant* before it accepts a write, and the commit of the
 //! write turns part of the grant into usage, so it cannot fail for lack of quota.
 
-use curve_wire::proto::{Expired, RecordStamp, ReserveQuota};
+use curve_api::proto::{Expired, RecordStamp, ReserveQuota};
 
 use crate::ops::transaction::Transaction;
 use crate::ops::{quota, replay};

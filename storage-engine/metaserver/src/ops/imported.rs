@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::{IMMUTABLE, IMPORTED, IMPORTED_ENTRIES_MAX, OTHER_TYPE};
-use curve_wire::proto::{
+use curve_api::file::{IMMUTABLE, IMPORTED, IMPORTED_ENTRIES_MAX, OTHER_TYPE};
+use curve_api::proto::{
     BeginImport, ImportEntry, ImportFiles, ImportOwner, SetQuota, SourceObject,
 };
+use curve_types::{CHUNK_SIZE, Ino};
 use prost::Message;
 
 use crate::ops::data::blocks;

@@ -1,10 +1,10 @@
 //! Creates inodes, and changes their attributes and extended attributes.
 
-use curve_types::Ino;
-use curve_wire::file::{APPEND_ONLY, IMMUTABLE, IMPORTED, PARTITIONS_MAX};
-use curve_wire::proto::{
+use curve_api::file::{APPEND_ONLY, IMMUTABLE, IMPORTED, PARTITIONS_MAX};
+use curve_api::proto::{
     AllocateFile, FileName, MakeFile, NoteAccess, RenameFile, SetAttributes, SetQuota, SetXattr,
 };
+use curve_types::Ino;
 
 use crate::Errno;
 use crate::ops::data::content;

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use curve_api::file::DELETING;
+use curve_api::file::IMMUTABLE;
+use curve_api::proto::ExpectedFile;
+use curve_api::proto::{LinkFile, RemoveFile, RenameFile};
 use curve_types::Ino;
-use curve_wire::file::DELETING;
-use curve_wire::file::IMMUTABLE;
-use curve_wire::proto::ExpectedFile;
-use curve_wire::proto::{LinkFile, RemoveFile, RenameFile};
 
 use crate::ops::transaction::Transaction;
 use crate::ops::{orphans, quota};

@@ -2,10 +2,10 @@
 //! Mounts send keep-alives for the orphans they have open; the others are deleted after a timeout,
 //! or once `orphan_reports` shows that no keep-alive is outstanding.
 
+use curve_api::file::{DELETING, ORPHAN_TIMEOUT};
+use curve_api::proto::OrphanFile;
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::file::{DELETING, ORPHAN_TIMEOUT};
-use curve_wire::proto::OrphanFile;
 
 use crate::Key;
 use crate::ops::data::content;

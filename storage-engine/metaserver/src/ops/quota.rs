@@ -9,11 +9,11 @@
 //! (O'Neil's escrow method). A mutation that needs more reads all shares and redistributes the
 //! headroom, so limits are exact. Bytes in `grants` take headroom, but are not usage.
 
+use curve_api::feature_level::Feature;
+use curve_api::file::lower_limit;
+use curve_api::file::mutation::{Kind, Mutation};
+use curve_api::proto::{QuotaCeiling, QuotaShare, SetQuota};
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
-use curve_wire::file::lower_limit;
-use curve_wire::file::mutation::{Kind, Mutation};
-use curve_wire::proto::{QuotaCeiling, QuotaShare, SetQuota};
 
 use crate::ops::transaction::Transaction;
 use crate::ops::{grants, orphans};

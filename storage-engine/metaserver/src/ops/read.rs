@@ -1,8 +1,8 @@
 //! Read-only queries on a partition's records.
 
 use bytes::Bytes;
+use curve_api::proto::{DirectoryEntry, FileAttributes};
 use curve_types::Ino;
-use curve_wire::proto::{DirectoryEntry, FileAttributes};
 
 use crate::ops::namespace::NAME_LEN_MAX;
 use crate::ops::transaction::Transaction;

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_wire::file::REMOTE_LOCKS_MAX;
-use curve_wire::proto::FileRecord;
+use curve_api::file::REMOTE_LOCKS_MAX;
+use curve_api::proto::FileRecord;
 
 use crate::ops::data::blocks;
 use crate::ops::transaction::Transaction;

@@ -4,8 +4,8 @@
 //! `EAGAIN`, so that it cannot undo a concurrent mutation.
 
 use bytes::Bytes;
+use curve_api::proto::{FileName, MakeFile, RepairInode};
 use curve_types::Ino;
-use curve_wire::proto::{FileName, MakeFile, RepairInode};
 
 use crate::ops::inodes::make;
 use crate::ops::namespace::put_entry;

@@ -5,8 +5,8 @@
 //! Other rules for old entries are single branches in their operations: `updates_inode` in
 //! `content`, and `is_charged` and `is_extended` in `inodes`.
 
-use curve_wire::file::{MOVED_BLOCK, RESERVATION_TTL};
-use curve_wire::proto::RecordStamp;
+use curve_api::file::{MOVED_BLOCK, RESERVATION_TTL};
+use curve_api::proto::RecordStamp;
 
 use crate::ops::data::blocks::{self, EXPIRE_BATCH};
 use crate::ops::grants::GRANT_TIMEOUT_NS;

@@ -1,7 +1,7 @@
 //! The list of a file system's trash directories, which saves a search of the whole tree for them.
 
+use curve_api::proto::{MakeFile, RegisterTrash};
 use curve_types::Ino;
-use curve_wire::proto::{MakeFile, RegisterTrash};
 
 use crate::ops::transaction::Transaction;
 use crate::record::access::{Abort, Records};

@@ -1,8 +1,8 @@
 //! Record keys and their encoding.
 
 use bytes::Bytes;
+use curve_api::proto::FileRecord;
 use curve_types::Ino;
-use curve_wire::proto::FileRecord;
 use prost::Message;
 use sha2::{Digest, Sha256};
 

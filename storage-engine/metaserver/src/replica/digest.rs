@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use curve_api::proto::{RecordsFill, ScrubOrder, ScrubReport, TableDigest};
 use curve_raft::in_thread;
 use curve_types::CopysetId;
-use curve_wire::proto::{RecordsFill, ScrubOrder, ScrubReport, TableDigest};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

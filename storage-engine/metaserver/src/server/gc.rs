@@ -5,10 +5,10 @@
 use std::io;
 use std::time::Duration;
 
+use curve_api::file::{ABANDONED_AFTER_S, ORPHAN_REPORT_PERIOD, now_ns};
+use curve_api::proto::OrphanFile;
 use curve_raft::{RaftHost, in_thread};
 use curve_types::VolumeId;
-use curve_wire::file::{ABANDONED_AFTER_S, ORPHAN_REPORT_PERIOD, now_ns};
-use curve_wire::proto::OrphanFile;
 use curve_wire::with_causes;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -16,10 +16,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::KIND_PEER_RECORDS;
 use curve_raft::{GroupHandle, RaftHost, in_thread};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::chunk::{ChunkError, ChunkReply, decode_reply};
-use curve_wire::file::KIND_PEER_RECORDS;
 use curve_wire::rpc::Connection;
 use parking_lot::Mutex;
 use prost::Message;

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::proto::{ScrubOrder, ScrubReport};
 use curve_diskserver::leader;
 use curve_raft::{RaftHost, in_thread};
 use curve_types::CopysetId;
 use curve_wire::chunk::{Command, DigestKind};
-use curve_wire::proto::{ScrubOrder, ScrubReport};
 use parking_lot::Mutex;
 
 use crate::replica::Replicas;

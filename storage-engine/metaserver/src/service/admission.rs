@@ -8,9 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::file::mutation::{Failure, Kind, Mutation, Response};
+use curve_api::proto::{RecordsFill, SetXattr};
 use curve_types::{CopysetId, Ino};
-use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
-use curve_wire::proto::{RecordsFill, SetXattr};
 
 use crate::Errno;
 use crate::ops::namespace::NAME_LEN_MAX;

@@ -5,14 +5,14 @@ use std::io;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use curve_api::file::mutation::{Failure, Kind, Mutation, Response};
+use curve_api::file::{Conflict, now_ns};
+use curve_api::proto::{Expired, LockFile};
 use curve_diskserver::leader;
 use curve_raft::{GroupHandle, in_thread};
 use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, Ino, SessionId};
 use curve_wire::chunk::ChunkError;
-use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
-use curve_wire::file::{Conflict, now_ns};
-use curve_wire::proto::{Expired, LockFile};
 use tokio::time::{Instant, sleep};
 
 use crate::Errno;

@@ -3,13 +3,13 @@
 use std::io;
 use std::time::Duration;
 
-use curve_types::{Ino, SessionId, VolumeId};
-use curve_wire::file::mutation::Response;
-use curve_wire::file::query::{
+use curve_api::file::mutation::Response;
+use curve_api::file::query::{
     FileMap, Found, GarbagePage, HeldLock, OrphanPage, Page, ReadOnly, Reply, SessionReplies,
 };
-use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, IntentId, now_ns};
-use curve_wire::proto::{FileAttributes, ListDirectory, ReadFile};
+use curve_api::file::{CONTENTS_MAX, ENTRIES_MAX, IntentId, now_ns};
+use curve_api::proto::{FileAttributes, ListDirectory, ReadFile};
+use curve_types::{Ino, SessionId, VolumeId};
 
 use crate::ops::data::blocks::shared_blocks;
 use crate::ops::data::inline;

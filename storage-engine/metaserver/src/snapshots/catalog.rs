@@ -1,8 +1,8 @@
 //! The names of a file system's snapshots, in the root's partition. A snapshot can have several
 //! names, and is dropped with the last.
 
-use curve_wire::file::is_snapshot_name;
-use curve_wire::proto::{FileQuota, FileSnapshot};
+use curve_api::file::is_snapshot_name;
+use curve_api::proto::{FileQuota, FileSnapshot};
 
 use super::{drop_snapshot, due_key, is_root_partition, key, readable};
 use crate::ops::transaction::Transaction;

@@ -1,9 +1,9 @@
 //! The ranges of inodes that have changed since a snapshot, so that a metadata copy costs what has
 //! changed since the previous one. Their records are purged with the snapshot.
 
+use curve_api::file::CHANGED_RANGE_LEN;
+use curve_api::proto::ChangedRanges;
 use curve_types::Ino;
-use curve_wire::file::CHANGED_RANGE_LEN;
-use curve_wire::proto::ChangedRanges;
 
 use super::preserve::retain;
 use super::{readable, state};

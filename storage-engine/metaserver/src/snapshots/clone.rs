@@ -3,9 +3,9 @@
 //! repeated, so the client that walks the snapshot needs no state to resume.
 
 use bytes::Bytes;
+use curve_api::file::CLONED_ENTRIES_MAX;
+use curve_api::proto::{CloneFiles, FileName, SetQuota};
 use curve_types::Ino;
-use curve_wire::file::CLONED_ENTRIES_MAX;
-use curve_wire::proto::{CloneFiles, FileName, SetQuota};
 
 use crate::ops::data::{blocks, inline};
 use crate::ops::namespace::check_name;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use curve_wire::proto::SnapshotPosition;
+use curve_api::proto::SnapshotPosition;
 
 use super::{readable, scope};
 use crate::Key;

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_types::Ino;
-use curve_wire::proto::{
+use curve_api::proto::{
     ExportRecords, ExportedRecords, FileRecord, RecordBatch, SharedBlock, UnusedNumbers,
 };
+use curve_types::Ino;
 use prost::Message;
 
 use crate::ops::data::blocks;

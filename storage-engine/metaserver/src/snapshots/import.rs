@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use curve_api::file::{DELETING, MOVED_BLOCK, PARTITIONS_MAX};
+use curve_api::proto::{RecordBatch, SharedBlock, UnusedNumbers};
 use curve_types::Ino;
-use curve_wire::file::{DELETING, MOVED_BLOCK, PARTITIONS_MAX};
-use curve_wire::proto::{RecordBatch, SharedBlock, UnusedNumbers};
 
 use crate::ops::data::{blocks, inline};
 use crate::ops::transaction::Transaction;

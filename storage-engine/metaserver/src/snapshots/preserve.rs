@@ -9,8 +9,8 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use bytes::Bytes;
+use curve_api::file::SNAPSHOT_FREEZE_MAX;
 use curve_types::Ino;
-use curve_wire::file::SNAPSHOT_FREEZE_MAX;
 use prost::Message;
 
 use super::{changes, put_state, scope, state, state_key};

@@ -6,8 +6,8 @@
 use std::iter::{Peekable, once};
 
 use bytes::Bytes;
+use curve_api::file::IMPORTED;
 use curve_types::Ino;
-use curve_wire::file::IMPORTED;
 use prost::Message;
 
 use super::preserve::birth;

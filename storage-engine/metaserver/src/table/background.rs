@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use curve_wire::proto::RecordsFill;
+use curve_api::proto::RecordsFill;
 use parking_lot::{Condvar, Mutex};
 
 use super::tree::{Shared, Tree};

@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::policy_change::Kind as Policy;
+use curve_api::proto::{self, Lifecycle, LifecycleRule, SetQuota, SharedCache, Warmup};
 use curve_client::{FileStore, MdsClient};
 use curve_fs::{FileSystem, Maintenance, MetadataClient};
 use curve_testbed::os;
 use curve_types::Ino;
-use curve_wire::proto::policy_change::Kind as Policy;
-use curve_wire::proto::{self, Lifecycle, LifecycleRule, SetQuota, SharedCache, Warmup};
 use rand::RngExt;
 use tokio::time::sleep;
 

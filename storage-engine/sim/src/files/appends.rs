@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use curve_api::file::INLINE_LEN_MAX;
 use curve_fs::Position;
 use curve_testbed::network;
 use curve_types::Ino;
-use curve_wire::file::INLINE_LEN_MAX;
 use rand::RngExt;
 
 use super::agent::Program;

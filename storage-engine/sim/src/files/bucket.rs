@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use curve_api::proto;
 use curve_testbed::{network, os};
-use curve_wire::proto;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, RANGE};
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt;

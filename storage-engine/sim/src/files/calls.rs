@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use curve_fs::{FileSystem, FsError, Position, Write, WriteMode};
-use curve_types::Ino;
-use curve_wire::proto::{
+use curve_api::proto::{
     AllocateFile, CopyRange, FileAttributes, LinkFile, LockFile, MakeFile, RenameFile,
     SetAttributes, SetXattr,
 };
+use curve_fs::{FileSystem, FsError, Position, Write, WriteMode};
+use curve_types::Ino;
 use tokio_util::sync::CancellationToken;
 
 use super::mount::{Mount, NUMBER};

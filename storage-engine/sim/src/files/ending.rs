@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::policy_change::Kind as Policy;
+use curve_api::proto::{self, Lifecycle, SharedCache};
 use curve_fs::{Garbage, Maintenance, MetadataClient, Position};
 use curve_testbed::hosts::TICK;
 use curve_types::Ino;
-use curve_wire::proto::policy_change::Kind as Policy;
-use curve_wire::proto::{self, Lifecycle, SharedCache};
 use tokio::time::sleep;
 
 use super::admin::Admin;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use curve_api::proto::FailureDomain;
 use curve_client::{
     AttachOptions, BlockDevice, BlockError, CreatePool, Session, Volume, VolumeOptions,
 };
-use curve_wire::proto::FailureDomain;
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
 

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_api::policy::IMPORT_OWNER_DEFAULT;
+use curve_api::proto::policy_change::Kind as Policy;
+use curve_api::proto::{self, Import};
 use curve_bucket::BucketError;
 use curve_fs::FsError;
 use curve_types::Ino;
-use curve_wire::policy::IMPORT_OWNER_DEFAULT;
-use curve_wire::proto::policy_change::Kind as Policy;
-use curve_wire::proto::{self, Import};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

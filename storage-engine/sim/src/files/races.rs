@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::RenameFile;
 use curve_testbed::network;
 use curve_types::Ino;
-use curve_wire::proto::RenameFile;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use curve_api::file::INLINE_LEN_MAX;
+use curve_api::proto::RenameFile;
 use curve_fs::Position;
 use curve_testbed::network;
 use curve_types::Ino;
-use curve_wire::file::INLINE_LEN_MAX;
-use curve_wire::proto::RenameFile;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use curve_api::proto::FileAttributes;
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 
 use super::calls::{Name, is_directory};
 use super::mount::Mount;

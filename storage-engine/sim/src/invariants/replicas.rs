@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::{Comparison, CopysetScrub, EndedScrub};
 use curve_client::MdsClient;
-use curve_wire::proto::{Comparison, CopysetScrub, EndedScrub};
 
 use crate::tally::Tally;
 
@@ -40,7 +40,7 @@ fn violations(scrubs: &[CopysetScrub]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{ReplicaScrub, ScrubReport};
+    use curve_api::proto::{ReplicaScrub, ScrubReport};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use curve_api::proto::{FailureDomain, LocalPlacement, LocalState};
 use curve_client::{CreatePool, MdsClient};
-use curve_wire::proto::{FailureDomain, LocalPlacement, LocalState};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;

@@ -15,6 +15,7 @@ mod scrub;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use curve_api::proto::FailureDomain;
 use curve_chunkserver::BlockServer;
 use curve_client::{
     AttachOptions, BlockDevice, CreatePool, Session, Volume, VolumeBy, VolumeOptions,
@@ -25,7 +26,6 @@ use curve_testbed::script;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey, CopysetId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{ChunkReply, KIND_PEER_READ, PeerRead};
-use curve_wire::proto::FailureDomain;
 use curve_wire::rpc::Connection;
 
 use crate::probes::{Probes, Server, call};

@@ -2,12 +2,12 @@
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use curve_api::proto::Health;
 use curve_client::{BlockDevice, BlockError};
 use curve_sim::{CHUNKSERVERS, Scenario, Stage};
 use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_types::Ino;
-use curve_wire::proto::Health;
 
 use crate::mount::{self, Mount};
 use crate::steps::{

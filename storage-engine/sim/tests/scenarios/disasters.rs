@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::{Build, HeartbeatRequest, RestoreClusterRequest};
 use curve_client::pattern::fill;
 use curve_client::{BlockDevice, CreateVolume, MdsError};
 use curve_sim::{MDS, Scenario, Stage};
 use curve_testbed::script;
 use curve_wire::pki::Role;
-use curve_wire::proto::{Build, HeartbeatRequest, RestoreClusterRequest};
 use tokio::time::{sleep, timeout};
 
 use crate::steps::{

@@ -1,7 +1,7 @@
 //! A cluster that began without TLS on its data connections gets it with feature level 3.
 
+use curve_api::proto::{ClusterStatus, EncryptionMode};
 use curve_sim::{MDS, Scenario};
-use curve_wire::proto::{ClusterStatus, EncryptionMode};
 
 use crate::mount;
 use crate::steps::kill_all;

@@ -2,13 +2,13 @@
 //! share blocks, and compactions leak none.
 
 use anyhow::{Context, Result, anyhow, ensure};
+use curve_api::file::{FRAGMENTED, INLINE_LEN_MAX, query};
+use curve_api::proto::{CopyRange, PoolStatus, ReadFile, Slice};
 use curve_client::{BlockError, Files};
 use curve_fs::{FsError, MetadataClient, WriteMode};
 use curve_sim::{Scenario, Stage};
 use curve_testbed::script;
 use curve_types::Ino;
-use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX, query};
-use curve_wire::proto::{CopyRange, PoolStatus, ReadFile, Slice};
 use futures::future::try_join_all;
 use tokio::time::{Duration, sleep};
 

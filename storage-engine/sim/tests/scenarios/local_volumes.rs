@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto::{self, Duty, Health};
 use curve_client::pattern::fill;
 use curve_client::{BlockDevice, CreateVolume, Volume};
 use curve_sim::{Scenario, Stage};
 use curve_testbed::script;
-use curve_wire::proto::{self, Duty, Health};
 
 use crate::steps::{
     LOCAL_POOL, assert_refused, clone_request, create_pool, leading_mds, local_request, metric,

@@ -9,6 +9,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use curve_api::file::{KIND_QUERY, QueryRequest};
+use curve_api::proto::{
+    FileName, ListDirectory, MakeFile, Mutation, MutationReply, QueryReply, RemoveFile, mutation,
+    query,
+};
 use curve_metaserver::MetaServer;
 use curve_sim::Stage;
 use curve_testbed::network::Name;
@@ -16,11 +21,6 @@ use curve_testbed::script;
 use curve_types::{ChunkIndex, ChunkKey, CopysetId, Epoch, Ino, SessionId, VolumeId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{ChunkError, ChunkRange, ChunkReply, Command, KIND_PROPOSE, Writer};
-use curve_wire::file::{KIND_QUERY, QueryRequest};
-use curve_wire::proto::{
-    FileName, ListDirectory, MakeFile, Mutation, MutationReply, QueryReply, RemoveFile, mutation,
-    query,
-};
 use curve_wire::rpc::Connection;
 use prost::Message;
 

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use curve_api::proto::{FileAttributes, MakeFile, SetAttributes, SetQuota};
 use curve_client::{AttachOptions, Files, VolumeOptions};
 use curve_fs::{FileSystem, FsError, Maintenance, MetadataClient, Position, Write, WriteMode};
 use curve_sim::Stage;
@@ -14,7 +15,6 @@ use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_types::{Ino, VolumeId};
 use curve_wire::pki::Role;
-use curve_wire::proto::{FileAttributes, MakeFile, SetAttributes, SetQuota};
 
 /// The name of the file system.
 pub const NAME: &str = "files";

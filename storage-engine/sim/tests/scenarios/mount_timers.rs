@@ -6,15 +6,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Result;
+use curve_api::file::LEASE;
+use curve_api::proto::{LockFile, MakeFile};
 use curve_fs::{FileSystem, Position, Write, WriteMode};
 use curve_sim::bucket::Health;
 use curve_sim::{Scenario, Stage};
 use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_types::Ino;
-use curve_wire::file::LEASE;
 use curve_wire::pki::Role;
-use curve_wire::proto::{LockFile, MakeFile};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

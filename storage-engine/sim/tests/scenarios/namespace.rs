@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use curve_api::file::mutation::{self, Failure, Intent, Mutation};
+use curve_api::file::{LEASE, query};
+use curve_api::proto::RenameFile;
 use curve_client::Files;
 use curve_fs::FsError;
 use curve_sim::{METASERVERS, Scenario};
 use curve_testbed::script;
 use curve_types::Ino;
-use curve_wire::file::mutation::{self, Failure, Intent, Mutation};
-use curve_wire::file::{LEASE, query};
-use curve_wire::proto::RenameFile;
 use tokio::time::{Instant, sleep};
 
 use crate::mount::{self, Mount};

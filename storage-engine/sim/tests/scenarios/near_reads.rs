@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use curve_api::proto::VolumeClaims;
 use curve_client::pattern::fill;
 use curve_client::{AttachOptions, BlockDevice, BlockError, Volume, VolumeMetrics, VolumeOptions};
 use curve_sim::{Scenario, Stage};
 use curve_testbed::script;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
 use curve_wire::follower_read::LEASE;
-use curve_wire::proto::VolumeClaims;
 use curve_wire::telemetry::Registry;
 use tokio::time::{Instant, sleep};
 

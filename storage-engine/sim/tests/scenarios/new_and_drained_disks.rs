@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use curve_api::proto::{ClusterStatus, DeviceStatus, Duty};
 use curve_sim::{CHUNKSERVERS, MDS, Scenario, Stage};
 use curve_testbed::network::Name;
-use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty};
 use tokio::time::sleep;
 
 use crate::steps::{device, restart, start_all, wipe};

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_api::proto;
 use curve_client::{CreateVolume, Volume};
 use curve_sim::{Scenario, Stage};
 use curve_testbed::script;
-use curve_wire::proto;
 
 use crate::steps::{
     LOCAL_POOL, assert_refused, clone_request, create_pool, detach, leading_mds, restart, snapshot,

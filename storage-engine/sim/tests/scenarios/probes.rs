@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use curve_api::proto::{DeviceFill, EncryptionMode, EndedScrub, Health, ScrubReport};
 use curve_chunkserver::BlockServer;
 use curve_diskserver::{CopysetSpace, DiskServer, OpenDevice};
 use curve_metaserver::MetaServer;
@@ -21,7 +22,6 @@ use curve_wire::auth::{Credentials, Key, Principal, session_key};
 use curve_wire::chunk::{ChunkReply, Command, KIND_PROPOSE, decode_reply};
 use curve_wire::encryption::Encryption;
 use curve_wire::pki::Role;
-use curve_wire::proto::{DeviceFill, EncryptionMode, EndedScrub, Health, ScrubReport};
 use curve_wire::rpc::Connection;
 use curve_wire::telemetry::Registry;
 use futures::FutureExt;

@@ -3,13 +3,13 @@
 use std::fmt::{Debug, Display};
 
 use anyhow::{Context, Result, ensure};
+use curve_api::proto::{self, Comparison, CopysetScrub, DeviceStatus, EndedScrub, FailureDomain};
 use curve_client::{AttachOptions, CreatePool, CreateVolume, MdsError, Volume};
 use curve_sim::{CHUNKSERVERS, MDS, Stage};
 use curve_store::{Disk, SimDisk};
 use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_wire::pki::Role;
-use curve_wire::proto::{self, Comparison, CopysetScrub, DeviceStatus, EndedScrub, FailureDomain};
 use curve_wire::tls::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -10,9 +10,10 @@ use prost_types::{DescriptorProto, EnumDescriptorProto};
 use serde_json::Value;
 
 /// Include directories and their files. The CSI protocol is maintained upstream.
-const PROTOS: [(&str, &[&str]); 3] = [
+const PROTOS: [(&str, &[&str]); 4] = [
+    ("storage-engine/wire/proto", &["curve/transport.proto"]),
     (
-        "storage-engine/wire/proto",
+        "storage-engine/api/proto",
         &["curve/mds.proto", "curve/agent.proto", "curve/fs.proto", "curve/claims.proto"],
     ),
     ("storage-engine/mds/proto", &["log.proto"]),

@@ -1,6 +1,6 @@
 //! A drain of node1, on which `demo-mds-0`, `demo-default-0` and `demo-default-3` run.
 
-use curve_wire::proto::{DeviceStatus, FailureDomain};
+use curve_api::proto::{DeviceStatus, FailureDomain};
 use serde_json::json;
 
 use super::*;

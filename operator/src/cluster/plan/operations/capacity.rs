@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::proto::{ClusterStatus, DeviceStatus, Duty, FailureDomain, Pool, PoolStatus};
 use curve_types::{ByteSize, METADATA_CLASS};
-use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, FailureDomain, Pool, PoolStatus};
 
 /// Above this, the MDS warns that a device has too little space for rebuilds.
 const FULL_PERCENT: u64 = 85;

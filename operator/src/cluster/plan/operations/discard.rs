@@ -6,7 +6,7 @@
 
 use std::slice;
 
-use curve_wire::proto::Duty;
+use curve_api::proto::Duty;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use curve_wire::proto::FailureDomain;
+use curve_api::proto::FailureDomain;
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, PersistentVolume};
 use kube::ResourceExt;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use curve_wire::proto::Duty;
+use curve_api::proto::Duty;
 use kube::ResourceExt;
 
 use super::{Inputs, Plan, Progress, Step, capacity};

@@ -2,7 +2,7 @@
 //! first if the others can take its replicas; otherwise it is erased while the cluster is healthy,
 //! and rebuilt. Pure.
 
-use curve_wire::proto::Duty;
+use curve_api::proto::Duty;
 use kube::ResourceExt;
 
 use super::{Inputs, Plan, Progress, Step, capacity, relocate, sets};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use curve_wire::policy::{IMPORT_OWNER_DEFAULT, parse_mode, parse_refresh};
-use curve_wire::proto::{Bucket, CredentialSource, FileSystem, Import, ImportOwner};
+use curve_api::policy::{IMPORT_OWNER_DEFAULT, parse_mode, parse_refresh};
+use curve_api::proto::{Bucket, CredentialSource, FileSystem, Import, ImportOwner};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -173,7 +173,7 @@ pub fn describe(import: &CurveImport, own: &Import, status: &mut CurveImportStat
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{ImportPass, ImportStatus};
+    use curve_api::proto::{ImportPass, ImportStatus};
 
     use super::*;
     use crate::crd::Phase;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use curve_api::proto::Bucket;
 use curve_backup::standby::State;
 use curve_backup::{BackupError as BucketFailure, BackupRef, Group, Member};
 use curve_bucket::{BucketError, Objects};
-use curve_wire::proto::Bucket;
 use curve_wire::with_causes;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::{Api, ResourceExt};

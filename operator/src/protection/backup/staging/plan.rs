@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use curve_api::policy::tenant_name;
+use curve_api::proto::TenantStatus;
 use curve_types::{ANNOTATION_SELECTED_NODE, ByteSize};
-use curve_wire::policy::tenant_name;
-use curve_wire::proto::TenantStatus;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
 };
@@ -177,7 +177,7 @@ pub fn is_node_refused(claim: &PersistentVolumeClaim, staging: &PersistentVolume
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{Tenant, TenantQuota, TenantUsage};
+    use curve_api::proto::{Tenant, TenantQuota, TenantUsage};
 
     use super::*;
     use crate::kubernetes::object::typed;

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use curve_api::proto::{DirectoryEntry, FileAttributes, MakeFile, SetQuota, Slice};
 use curve_fs::FsError;
 use curve_types::Ino;
-use curve_wire::proto::{DirectoryEntry, FileAttributes, MakeFile, SetQuota, Slice};
 use parking_lot::Mutex;
 
 use crate::files::format::PART_LEN;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use curve_api::proto::VolumeClaim;
 use curve_backup::Series;
 use curve_report::text::time_text;
-use curve_wire::proto::VolumeClaim;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 

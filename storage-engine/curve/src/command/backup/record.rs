@@ -1,11 +1,11 @@
 //! Tells the MDS of each backup, so that it can show the last one of a claim without the bucket.
 
 use anyhow::Result;
+use curve_api::claims::path_of;
+use curve_api::proto::update_path_request::Change;
 use curve_backup::{Backup, FileSource, Source};
 use curve_client::MdsClient;
 use curve_types::VolumeId;
-use curve_wire::claims::path_of;
-use curve_wire::proto::update_path_request::Change;
 
 use crate::claim_names::find_snapshot;
 

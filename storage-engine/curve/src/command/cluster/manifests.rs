@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_api::proto::Manifest;
 use curve_client::{MdsClient, MdsErrorKind, VolumeBy};
 use curve_report::inventory;
-use curve_wire::proto::Manifest;
 use serde_json::{Value, json};
 
 use crate::output::{self, Format};

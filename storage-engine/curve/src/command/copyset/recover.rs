@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use curve_api::proto::{CopysetStatus, Health};
 use curve_client::{MdsClient, MdsError};
-use curve_wire::proto::{CopysetStatus, Health};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -327,7 +327,7 @@ fn warning(chosen: &[&CopysetStatus]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::ReplicaStatus;
+    use curve_api::proto::ReplicaStatus;
 
     use super::*;
     use crate::command::copyset::list;

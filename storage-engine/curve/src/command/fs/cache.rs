@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Subcommand};
+use curve_api::policy::WARMUP_PATH_BYTES_MAX;
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{DataPolicy, SharedCache, Warmup};
 use curve_client::MdsClient;
 use curve_types::ByteSize;
-use curve_wire::policy::WARMUP_PATH_BYTES_MAX;
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{DataPolicy, SharedCache, Warmup};
 use serde_json::{Value, json};
 
 use crate::claim_names::{Storage, current_files, whole_file_system};

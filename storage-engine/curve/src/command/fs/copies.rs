@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Error, Result, ensure};
+use curve_api::file::now_ns;
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{CopySchedule, CopyStatus, FileSystem, MetadataCopy};
 use curve_client::MdsClient;
 use curve_report::text::time_text;
 use curve_types::duration_text;
-use curve_wire::file::now_ns;
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{CopySchedule, CopyStatus, FileSystem, MetadataCopy};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

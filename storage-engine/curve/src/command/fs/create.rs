@@ -1,9 +1,9 @@
 //! `curve fs create` and `curve fs add-bucket`.
 
 use anyhow::{Context, Result};
+use curve_api::policy::tenant_name;
+use curve_api::proto::{Bucket, FileSystem};
 use curve_client::{BucketConfig, FileStore, MdsClient};
-use curve_wire::policy::tenant_name;
-use curve_wire::proto::{Bucket, FileSystem};
 
 use crate::bucket_access::AccessArgs;
 use crate::command::tenant;

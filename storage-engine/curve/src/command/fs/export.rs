@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_api::policy::check_path;
+use curve_api::proto::Bucket;
 use curve_client::MdsClient;
 use curve_fs::{ExportRequest, Exported};
-use curve_wire::policy::check_path;
-use curve_wire::proto::Bucket;
 use curve_wire::terminal::escape_line;
 use parking_lot::Mutex;
 use serde_json::json;

@@ -1,16 +1,16 @@
 //! `curve fs import`.
 
 use anyhow::{Context, Error, Result, bail, ensure};
+use curve_api::file::{IMPORTED, now_ns};
+use curve_api::policy::{
+    IMPORT_OWNER_DEFAULT, IMPORT_SNAPSHOTS_DEFAULT, parse_mode, parse_refresh,
+};
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{Bucket, FileSystem, Import, ImportOwner, ImportPass};
 use curve_client::MdsClient;
 use curve_fs::MetadataClient;
 use curve_report::text::time_text;
 use curve_types::{ByteSize, Ino, duration_text};
-use curve_wire::file::{IMPORTED, now_ns};
-use curve_wire::policy::{
-    IMPORT_OWNER_DEFAULT, IMPORT_SNAPSHOTS_DEFAULT, parse_mode, parse_refresh,
-};
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{Bucket, FileSystem, Import, ImportOwner, ImportPass};
 use curve_wire::terminal::escape_line;
 use nix::libc;
 use serde_json::{Value, json};

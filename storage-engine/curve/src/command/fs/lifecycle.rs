@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use anyhow::{Error, Result, ensure};
+use curve_api::policy::RuleText;
+use curve_api::proto::{Lifecycle, LifecycleRule, LifecycleRun, policy_change};
 use curve_client::MdsClient;
 use curve_fs::{Entry, Maintenance};
 use curve_report::text::time_text;
 use curve_types::{ByteSize, duration_text};
-use curve_wire::policy::RuleText;
-use curve_wire::proto::{Lifecycle, LifecycleRule, LifecycleRun, policy_change};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 

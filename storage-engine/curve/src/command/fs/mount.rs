@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
+use curve_api::file::MOUNT_MEMORY_MIN;
 use curve_attach::fuse::Session;
 use curve_attach::fuse_fs::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
 use curve_attach::fuse_fs::{self, Mount};
 use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FileSystemMetrics};
 use curve_types::ByteSize;
-use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::telemetry::{self, MetricsPort, Registry};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;

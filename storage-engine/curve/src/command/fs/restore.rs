@@ -1,10 +1,10 @@
 //! `curve fs restore`.
 
 use anyhow::{Context, Result, ensure};
+use curve_api::proto::{FileSystem, FileSystemRestore, MetadataCopy, RestoreFileSystemRequest};
 use curve_client::{BucketConfig, MdsClient};
 use curve_report::text::time_text;
 use curve_types::ByteSize;
-use curve_wire::proto::{FileSystem, FileSystemRestore, MetadataCopy, RestoreFileSystemRequest};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -4,13 +4,13 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Subcommand;
+use curve_api::claims::is_within;
+use curve_api::file::COPY_SNAPSHOT_PREFIX;
+use curve_api::proto::FileSnapshot;
 use curve_client::MdsClient;
 use curve_fs::{CloneRequest, FsError, MetadataClient, SnapshotError};
 use curve_report::text::time_text;
 use curve_types::{ByteSize, Ino};
-use curve_wire::claims::is_within;
-use curve_wire::file::COPY_SNAPSHOT_PREFIX;
-use curve_wire::proto::FileSnapshot;
 use futures::{StreamExt, TryStreamExt, stream};
 use nix::libc;
 use serde_json::{Value, json};

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
+use curve_api::file::now_ns;
+use curve_api::policy::AGES_SECS;
+use curve_api::proto::policy_change;
 use curve_client::MdsClient;
 use curve_fs::{Maintenance, Restored, Scope, Trashed};
 use curve_report::text::time_text;
 use curve_types::{ByteSize, ParseDurationError, duration_text, parse_duration};
-use curve_wire::file::now_ns;
-use curve_wire::policy::AGES_SECS;
-use curve_wire::proto::policy_change;
 use serde_json::json;
 
 use super::{maintain, path_text};

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_agent::Transport;
-use curve_client::MdsClient;
-use curve_report::text::id_text;
-use curve_wire::proto::{
+use curve_api::proto::{
     self, AttachBlockRequest, DetachBlockRequest, ListAttachmentsRequest, ListAttachmentsResponse,
     ResizeBlockRequest,
 };
+use curve_client::MdsClient;
+use curve_report::text::id_text;
 use serde_json::json;
 
 use super::Mode;

@@ -1,11 +1,11 @@
 //! `curve volume backup` and `curve volume restore`, and what the commands for files share with them.
 
 use anyhow::{Result, anyhow, bail};
+use curve_api::proto;
 use curve_backup::{
     BackupError, BackupRef, NewVolume, Series, SeriesName, Source, restore_new, restore_over,
 };
 use curve_client::{MdsClient, VolumeBy};
-use curve_wire::proto;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use curve_api::proto::{CopysetStatus, LocalPlacement, LocalState, Volume, VolumeRef, volume_ref};
 use curve_client::MdsClient;
-use curve_wire::proto::{CopysetStatus, LocalPlacement, LocalState, Volume, VolumeRef, volume_ref};
 use serde_json::{Value, json};
 
 use crate::command::disk::DEAD_AFTER;
@@ -121,7 +121,7 @@ pub fn json(place: &LocalPlacement) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::ReplicaStatus;
+    use curve_api::proto::ReplicaStatus;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
+use curve_api::proto::{CopysetStatus, DeviceStatus, VolumeRef, volume_ref};
 use curve_report::inventory::{self, Entry};
 use curve_report::text::{disk_state, id_text};
-use curve_wire::proto::{CopysetStatus, DeviceStatus, VolumeRef, volume_ref};
 use serde_json::Value;
 
 use crate::command::copyset;
@@ -117,7 +117,7 @@ fn text(entry: &Entry, servers: &[DeviceStatus]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::VolumeClaim;
+    use curve_api::proto::VolumeClaim;
 
     use super::*;
 

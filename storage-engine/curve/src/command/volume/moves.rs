@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::ArgGroup;
 use clap::builder::NonEmptyStringValueParser;
+use curve_api::proto::{PoolMove, Volume};
 use curve_client::MdsClient;
-use curve_wire::proto::{PoolMove, Volume};
 use serde_json::{Value, json};
 
 use super::local;

@@ -7,10 +7,10 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
+use curve_api::proto;
 use curve_client::{MdsClient, Volume, VolumeBy};
 use curve_report::text::{id_text, time_text};
 use curve_types::{ByteSize, VolumeId};
-use curve_wire::proto;
 use serde_json::{Value, json};
 
 use super::find;

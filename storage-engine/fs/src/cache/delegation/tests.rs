@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use curve_wire::file::query;
-use curve_wire::proto::{DirectoryEntry, FileName, Invalidation, ListDirectory};
+use curve_api::file::query;
+use curve_api::proto::{DirectoryEntry, FileName, Invalidation, ListDirectory};
 
 use super::super::tests::{applied, insert_reply, keeps_pages, note_own_write, refused, renew};
 use super::*;

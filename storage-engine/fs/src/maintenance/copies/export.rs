@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use curve_types::Ino;
-use curve_wire::feature_level::Feature;
-use curve_wire::file::{CHANGED_RANGE_LEN, PARTITIONS_MAX, query};
-use curve_wire::proto::{
+use curve_api::feature_level::Feature;
+use curve_api::file::{CHANGED_RANGE_LEN, PARTITIONS_MAX, query};
+use curve_api::proto::{
     ChangedRanges, CopyIndex, CopyObject, CopySegment, ExportRecords, FileRecord, FileSnapshot,
     Import, ImportStatus, MetadataCopy, PartitionIndex, SegmentEntry, SharedBlock, UnusedNumbers,
 };
+use curve_types::Ino;
 use prost::Message;
 
 use super::store::CopyStore;

@@ -3,12 +3,12 @@
 
 use std::collections::HashSet;
 
-use curve_types::Ino;
-use curve_wire::file::{REMOTE_LOCKS_MAX, mutation};
-use curve_wire::proto::{
+use curve_api::file::{REMOTE_LOCKS_MAX, mutation};
+use curve_api::proto::{
     CopyIndex, CopySegment, DataPolicy, FileRecord, FileSystemRestore, MetadataCopy, RecordBatch,
     RegisterTrash, RestoreProgress, SegmentEntry, UnusedNumbers,
 };
+use curve_types::Ino;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 

@@ -1,8 +1,8 @@
 //! The requests for metadata copies, with the bucket's current keys.
 
+use curve_api::proto::{CopyObject, MetadataCopy};
 use curve_bucket::BucketError;
 use curve_types::VolumeId;
-use curve_wire::proto::{CopyObject, MetadataCopy};
 use futures::{TryStreamExt, stream};
 use prost::Message;
 

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use bytes::Bytes;
+use curve_api::file::mutation;
 use curve_types::Ino;
-use curve_wire::file::mutation;
 
 /// What is wrong with a directory entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

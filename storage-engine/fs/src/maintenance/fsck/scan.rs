@@ -1,9 +1,9 @@
 //! The reads of fsck: the scan of a whole file system, and the recheck of single suspects.
 
+use curve_api::file::query::{self, Page, Query};
+use curve_api::file::{ENTRIES_MAX, mutation};
+use curve_api::proto::{DirectoryEntry, FileAttributes, FileName, ListDirectory};
 use curve_types::Ino;
-use curve_wire::file::query::{self, Page, Query};
-use curve_wire::file::{ENTRIES_MAX, mutation};
-use curve_wire::proto::{DirectoryEntry, FileAttributes, FileName, ListDirectory};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::io;
 
+use curve_api::proto::RepairInode;
 use curve_types::Ino;
-use curve_wire::proto::RepairInode;
 
 use super::facts::{Fact, Inode, Listed};
 use super::fault::{Flaw, Problem};

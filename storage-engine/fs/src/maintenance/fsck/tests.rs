@@ -3,9 +3,9 @@
 use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
-use curve_wire::file::ENTRIES_MAX;
-use curve_wire::file::query::{self, OrphanPage, Page, Query, ReadOnly, Reply};
-use curve_wire::proto::{DirectoryEntry, FileAttributes, FileName, OrphanFile, RepairInode};
+use curve_api::file::ENTRIES_MAX;
+use curve_api::file::query::{self, OrphanPage, Page, Query, ReadOnly, Reply};
+use curve_api::proto::{DirectoryEntry, FileAttributes, FileName, OrphanFile, RepairInode};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

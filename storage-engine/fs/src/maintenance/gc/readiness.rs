@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use curve_wire::file::mutation::Kind;
-use curve_wire::file::{DELETING, ORPHAN_REPORT_PERIOD, ORPHAN_TIMEOUT};
-use curve_wire::proto::OrphanFile;
+use curve_api::file::mutation::Kind;
+use curve_api::file::{DELETING, ORPHAN_REPORT_PERIOD, ORPHAN_TIMEOUT};
+use curve_api::proto::OrphanFile;
 use tokio::time::{Instant, sleep};
 
 use crate::data_path::SLICES_VALID_FOR;

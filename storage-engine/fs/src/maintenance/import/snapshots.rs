@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use curve_api::file::SNAPSHOT_NODE_INFIX;
+use curve_api::proto::{FileSnapshot, Import};
 use curve_types::Ino;
-use curve_wire::file::SNAPSHOT_NODE_INFIX;
-use curve_wire::proto::{FileSnapshot, Import};
 use jiff::Timestamp;
 use tokio::time::sleep;
 

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 
 use bytes::Bytes;
+use curve_api::file::{ENTRIES_MAX, query};
+use curve_api::proto::{DirectoryEntry, ImportEntry, ListDirectory};
 use curve_bucket::{Listing, Prefix};
-use curve_wire::file::{ENTRIES_MAX, query};
-use curve_wire::proto::{DirectoryEntry, ImportEntry, ListDirectory};
 use futures::future::try_join_all;
 use futures::{Stream, TryStreamExt, stream};
 

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
+use curve_api::file::{IMPORTED_ENTRIES_MAX, OTHER_TYPE, mutation, query};
+use curve_api::proto::{ImportEntry, ImportFiles, ImportOwner};
 use curve_types::Ino;
-use curve_wire::file::{IMPORTED_ENTRIES_MAX, OTHER_TYPE, mutation, query};
-use curve_wire::proto::{ImportEntry, ImportFiles, ImportOwner};
 use futures::future::try_join_all;
 use tokio::sync::Mutex;
 

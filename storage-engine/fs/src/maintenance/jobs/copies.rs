@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use curve_wire::file::now_ns;
-use curve_wire::proto::policy_change::Kind as Report;
-use curve_wire::proto::{
+use curve_api::file::now_ns;
+use curve_api::proto::policy_change::Kind as Report;
+use curve_api::proto::{
     CopySchedule, CopyStatus, FileSystemRestore, MetadataCopy, RestoreProgress,
 };
 use parking_lot::Mutex;

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use curve_wire::claims::split_path;
-use curve_wire::proto::DirectoryUsage;
+use curve_api::claims::split_path;
+use curve_api::proto::DirectoryUsage;
 use tokio::time::sleep;
 
 use super::{COUNT_PAUSE, PERIOD, Runner};

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use curve_api::file::now_ns;
+use curve_api::proto::policy_change::Kind as Report;
+use curve_api::proto::{DataPolicy, Import, ImportStatus, UnusedImport};
 use curve_types::Backoff;
-use curve_wire::file::now_ns;
-use curve_wire::proto::policy_change::Kind as Report;
-use curve_wire::proto::{DataPolicy, Import, ImportStatus, UnusedImport};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;

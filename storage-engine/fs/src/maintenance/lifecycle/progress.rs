@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use curve_wire::proto::{LifecycleCursor, LifecycleRun};
+use curve_api::proto::{LifecycleCursor, LifecycleRun};
 use jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::file::mutation::{self, Rewrites, Written};
+use curve_api::file::{INLINE_LEN_MAX, RESERVATION_TTL, query};
+use curve_api::proto::{Slice, WriteFile};
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::mutation::{self, Rewrites, Written};
-use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL, query};
-use curve_wire::proto::{Slice, WriteFile};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::time::{sleep, timeout};
 

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use curve_api::file::INLINE_LEN_MAX;
+use curve_api::proto::{FileAttributes, SetAttributes};
 use curve_types::Ino;
-use curve_wire::file::INLINE_LEN_MAX;
-use curve_wire::proto::{FileAttributes, SetAttributes};
 
 use super::FileIo;
 use crate::blocks::BLOCK_LEN_MAX;

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::file::SMALL_FILE_LEN_MAX;
+use curve_api::file::query::{self, FileMap};
+use curve_api::proto::Slice;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
-use curve_wire::file::SMALL_FILE_LEN_MAX;
-use curve_wire::file::query::{self, FileMap};
-use curve_wire::proto::Slice;
 
 use super::FileIo;
 use crate::blocks::{BLOCK_LEN_MAX, concat};

@@ -11,8 +11,8 @@ use std::num::NonZero;
 use std::ops::Range;
 use std::time::Duration;
 
+use curve_api::file::SMALL_FILES_MAX;
 use curve_types::Ino;
-use curve_wire::file::SMALL_FILES_MAX;
 use lru::LruCache;
 use tokio::sync::watch;
 

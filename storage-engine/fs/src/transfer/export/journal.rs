@@ -5,9 +5,9 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use curve_api::file::{mutation, query};
+use curve_api::proto::{FileName, MakeFile, RemoveFile, SetXattr};
 use curve_types::Ino;
-use curve_wire::file::{mutation, query};
-use curve_wire::proto::{FileName, MakeFile, RemoveFile, SetXattr};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::OnceCell;

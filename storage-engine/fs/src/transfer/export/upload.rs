@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use curve_api::proto::{FileAttributes, FileSnapshot};
 use curve_bucket::{Destination, Mark};
 use curve_types::Ino;
-use curve_wire::proto::{FileAttributes, FileSnapshot};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;

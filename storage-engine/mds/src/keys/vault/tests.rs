@@ -227,7 +227,6 @@ async fn a_data_key_opens_after_vault_has_lost_its_newest_versions() {
 #[test]
 fn the_fallbacks_that_level_3_has_stored_are_read() {
     let stored = b"\x0a\x01\x07\x12\x0evault:curve:v2\x1a\x0avault:v2:b\x22\x0avault:v1:a";
-    let wrapped: curve_wire::proto::WrappedKey =
-        prost::Message::decode(&stored[..]).expect("valid");
+    let wrapped: curve_api::proto::WrappedKey = prost::Message::decode(&stored[..]).expect("valid");
     assert_eq!(wrapped.fallbacks, ["vault:v1:a"]);
 }

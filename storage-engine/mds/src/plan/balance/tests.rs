@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::feature_level::SUPPORTED;
 use curve_types::ClusterId;
-use curve_wire::feature_level::SUPPORTED;
 
 use super::*;
 use crate::log::{self, WireId, ids_to_wire};

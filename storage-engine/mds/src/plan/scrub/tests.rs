@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::TableDigest;
 use curve_types::{ClusterId, VolumeId};
-use curve_wire::proto::TableDigest;
 
 use super::*;
 use crate::log::ids_to_wire;

@@ -1,7 +1,7 @@
 //! The health of a cluster that gets its first metaservers.
 
+use curve_api::proto::Health;
 use curve_types::METADATA_CLASS;
-use curve_wire::proto::Health;
 
 use super::*;
 use crate::status::health::cluster_status;

@@ -4,8 +4,8 @@ mod cluster;
 
 use std::ops::Range;
 
+use curve_api::proto::Health;
 use curve_types::PoolId;
-use curve_wire::proto::Health;
 
 use self::cluster::{Cluster, disk};
 use super::*;

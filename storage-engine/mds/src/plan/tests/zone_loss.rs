@@ -90,7 +90,7 @@ fn a_copyset_lags_while_a_voter_stays_behind() {
     }
     assert_eq!(lagging(&world), 8);
     let status = cluster_status(world.view(), &[]);
-    assert_eq!(status.health(), curve_wire::proto::Health::Warn);
+    assert_eq!(status.health(), curve_api::proto::Health::Warn);
     assert!(status.messages.concat().contains("8 of 8 copysets have a replica that is catching"));
     world.alive.insert(device(3), name);
     world.pass();

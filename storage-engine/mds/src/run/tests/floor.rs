@@ -1,7 +1,7 @@
 //! An MDS that may not raise its state to the floor exits before it writes.
 
-use curve_wire::proto::mds_peer_server::MdsPeer;
-use curve_wire::proto::{DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
+use curve_api::proto::mds_peer_server::MdsPeer;
+use curve_api::proto::{DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use tonic::Response;
 
 use super::*;

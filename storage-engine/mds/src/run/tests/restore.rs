@@ -1,7 +1,7 @@
 //! Restores a large state through the Raft log, onto devices of the default size.
 
-use curve_wire::proto::mds_device_client::MdsDeviceClient;
-use curve_wire::proto::{
+use curve_api::proto::mds_device_client::MdsDeviceClient;
+use curve_api::proto::{
     Build, RegisterRequest, RestoreClusterFromFileRequest, RestoreClusterRequest,
 };
 
@@ -39,7 +39,7 @@ fn a_large_restored_state_survives_a_restart_and_fits_into_a_checkpoint() {
         cluster.start_all().await;
         let (leader, _) = cluster.wait(|status| status.cluster_id == cluster_id).await;
         let mut admin = cluster.admins[leader].clone().max_decoding_message_size(usize::MAX);
-        let saved = admin.save_cluster(curve_wire::proto::SaveClusterRequest {}).await;
+        let saved = admin.save_cluster(curve_api::proto::SaveClusterRequest {}).await;
         assert!(saved.expect("saved").into_inner().file.len() > 5 << 20);
         cluster.stop_all().await;
 

@@ -1,7 +1,7 @@
 //! Decides what is stored about a file system's bucket. Pure.
 
+use curve_api::proto::{Bucket, BucketOptions, ChangeKeysRequest};
 use curve_bucket::{Layout, trim_access, trim_location};
-use curve_wire::proto::{Bucket, BucketOptions, ChangeKeysRequest};
 
 /// A new file system gets the newest layout that both the MDS and its creator support.
 pub fn plan_new(mut bucket: Bucket) -> Bucket {

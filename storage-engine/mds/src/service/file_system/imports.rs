@@ -1,12 +1,12 @@
 //! The calls for imports, which tenants may make too.
 
 use bytes::Bytes;
+use curve_api::feature_level::Feature;
+use curve_api::proto::policy_change::Kind as Change;
+use curve_api::proto::{Bucket, ChangePolicyRequest, CredentialSource, GetSourceRequest, Import};
 use curve_bucket::Prefix;
 use curve_types::VolumeId;
-use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
-use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{Bucket, ChangePolicyRequest, CredentialSource, GetSourceRequest, Import};
 use sha2::{Digest, Sha256};
 use tonic::{Request, Status};
 

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use curve_bucket::{Bucket, find_copies};
-use curve_types::VolumeId;
-use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
-use curve_wire::pki::Role;
-use curve_wire::proto::{
+use curve_api::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
+use curve_api::proto::{
     self, CopySchedule, DataPolicy, FileSystemRestore, MetadataCopy, RestoreFileSystemRequest,
     WrappedKey,
 };
+use curve_bucket::{Bucket, find_copies};
+use curve_types::VolumeId;
+use curve_wire::pki::Role;
 use tonic::Status;
 
 use super::{bucket, unusable};

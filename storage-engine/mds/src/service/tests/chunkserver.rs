@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_api::proto;
+use curve_api::proto::mds_device_client::MdsDeviceClient;
 use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_types::DeviceId;
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, encode_reply};
 use curve_wire::encryption::Encryption;
+use curve_wire::net;
 use curve_wire::pki::Role;
-use curve_wire::proto::mds_device_client::MdsDeviceClient;
 use curve_wire::rpc::{self, Replier, Request};
-use curve_wire::{net, proto};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 

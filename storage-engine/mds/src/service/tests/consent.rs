@@ -1,6 +1,6 @@
 //! Deletions and rollbacks of storage that Kubernetes refers to.
 
-use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
+use curve_api::proto::mds_monitoring_client::MdsMonitoringClient;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Which clients may learn about a file system's bucket.
 
+use curve_api::proto::mds_file_system_client::MdsFileSystemClient;
+use curve_api::proto::{FileSystemRef, ListFileSystemsRequest};
 use curve_types::{CHUNK_SIZE, DEFAULT_POOL};
-use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
-use curve_wire::proto::{FileSystemRef, ListFileSystemsRequest};
 
 use super::*;
 use crate::log;

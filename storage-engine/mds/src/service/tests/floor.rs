@@ -1,6 +1,6 @@
 //! The floor of the feature levels: new and old states, and programs from before version 0.3.0.
 
-use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
+use curve_api::proto::mds_file_system_client::MdsFileSystemClient;
 
 use super::*;
 use crate::plan::floor::QUIET_PERIOD;

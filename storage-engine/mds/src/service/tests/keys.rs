@@ -1,8 +1,8 @@
 //! Who gets a data key, and when.
 
+use curve_api::proto::mds_keys_client::MdsKeysClient;
+use curve_api::proto::mds_tenant_client::MdsTenantClient;
 use curve_wire::pki::MASTER_KEY_FILE;
-use curve_wire::proto::mds_keys_client::MdsKeysClient;
-use curve_wire::proto::mds_tenant_client::MdsTenantClient;
 
 use super::*;
 

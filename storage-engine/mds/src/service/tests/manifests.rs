@@ -1,6 +1,6 @@
 //! Copies of PersistentVolumes.
 
-use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
+use curve_api::proto::mds_monitoring_client::MdsMonitoringClient;
 
 use super::*;
 

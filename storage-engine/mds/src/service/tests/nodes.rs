@@ -2,9 +2,9 @@
 
 use std::time::SystemTime;
 
-use curve_wire::feature_level::Feature;
+use curve_api::feature_level::Feature;
+use curve_api::proto::mds_file_system_client::MdsFileSystemClient;
 use curve_wire::pki::Validity;
-use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
 
 use super::*;
 use crate::state::State;

@@ -1,6 +1,6 @@
 //! Changes to the schedule of metadata copies, and to the state of a restore.
 
-use curve_wire::proto::{CopySchedule, DataPolicy, RestoreProgress};
+use curve_api::proto::{CopySchedule, DataPolicy, RestoreProgress};
 
 use crate::state::refusal::invalid;
 use crate::state::{Reason, Refusal, Volume};

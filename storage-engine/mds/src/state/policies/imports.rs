@@ -1,7 +1,7 @@
 //! The imports of a file system. A deleted one keeps its bucket and its keys until a metaserver
 //! reports that no clone or snapshot has its files.
 
-use curve_wire::proto::{Bucket, DataPolicy, Import, ImportStatus, UnusedImport};
+use curve_api::proto::{Bucket, DataPolicy, Import, ImportStatus, UnusedImport};
 
 use crate::state::refusal::invalid;
 use crate::state::{Reason, Refusal, Volume};

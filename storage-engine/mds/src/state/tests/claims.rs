@@ -1,6 +1,6 @@
 //! The records of claims, and the rules of tenants.
 
-use curve_wire::proto::Tenant;
+use curve_api::proto::Tenant;
 use log::update_path::Change;
 
 use super::*;

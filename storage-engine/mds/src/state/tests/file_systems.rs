@@ -193,8 +193,8 @@ fn default_mount_memory_has_a_minimum() {
 
 #[test]
 fn a_lifecycle_cursor_lasts_until_its_run_ends_or_the_rules_change() {
-    use curve_wire::proto::policy_change::Kind as Change;
-    use curve_wire::proto::{
+    use curve_api::proto::policy_change::Kind as Change;
+    use curve_api::proto::{
         Lifecycle, LifecycleCursor, LifecycleProgress, LifecycleRule, LifecycleRun, PolicyChange,
     };
 

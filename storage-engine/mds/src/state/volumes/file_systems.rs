@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use curve_api::feature_level::FILE_SYSTEM_FORMAT_1;
+use curve_api::file::MOUNT_MEMORY_MIN;
+use curve_api::proto::DataPolicy;
 use curve_types::{ByteSize, CHUNK_SIZE, PoolId, VolumeId};
-use curve_wire::feature_level::FILE_SYSTEM_FORMAT_1;
-use curve_wire::file::MOUNT_MEMORY_MIN;
-use curve_wire::proto::DataPolicy;
 
 use super::{Volume, Volumes};
 use crate::log::{self, answer};

@@ -1,8 +1,8 @@
 //! The records of claims, by the paths that `claims.proto` defines: the rate limits of a file claim,
 //! the time of the last backup, and a namespace that may mount another tenant's snapshot.
 
+use curve_api::claims::split_path;
 use curve_types::{LimitsChange, VolumeLimits};
-use curve_wire::claims::split_path;
 
 use super::{Volume, Volumes};
 use crate::log::{self, update_path::Change};

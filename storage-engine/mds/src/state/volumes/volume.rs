@@ -3,9 +3,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::proto::{DataPolicy, Origin, TenantUsage, WrappedKey};
 use curve_types::{CopysetId, Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
 use curve_wire::chunk::Seal;
-use curve_wire::proto::{DataPolicy, Origin, TenantUsage, WrappedKey};
 
 use super::file_systems::FileSystem;
 use super::moves::Move;

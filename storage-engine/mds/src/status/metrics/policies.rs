@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use curve_wire::policy::Resource;
-use curve_wire::proto::DataPolicy;
+use curve_api::policy::Resource;
+use curve_api::proto::DataPolicy;
 use curve_wire::telemetry::Exposition;
 
 use crate::state::State;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_wire::proto::{
+use curve_api::proto::{
     IntentRecords, MakeFile, Mutation, MutationReply, SetAttributes, mutation::Kind,
 };
 use proptest::prelude::*;
@@ -331,7 +331,7 @@ async fn the_remote_writes_of_an_intent_wait_for_the_invalidations_of_its_commit
     let (leases, mut stored, [a, _]) = two_directories().await;
     let remote = MakeFile { partition: Some(1), ..make(a, "d", libc::S_IFDIR) };
     // A directory leaves its parent's partition only if that has a quota or another maker.
-    let quota = curve_wire::proto::SetQuota { ino: a, ..Default::default() };
+    let quota = curve_api::proto::SetQuota { ino: a, ..Default::default() };
     stored.apply(&Leases::default(), Kind::SetQuota(quota));
     let mut mutation = Mutation::from(Kind::Make(remote));
     let mut reply = stored.apply(&leases, mutation.clone()).0;

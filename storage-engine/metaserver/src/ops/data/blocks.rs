@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
+use curve_api::file::MOVED_BLOCK;
+use curve_api::file::mutation::BlockReservation;
+use curve_api::proto::{Expired, ForgetBlocks, RecordStamp, SharedBlock};
 use curve_types::Ino;
-use curve_wire::file::MOVED_BLOCK;
-use curve_wire::file::mutation::BlockReservation;
-use curve_wire::proto::{Expired, ForgetBlocks, RecordStamp, SharedBlock};
 use prost::Message;
 
 use crate::ops::data::free_blocks;

@@ -4,10 +4,10 @@
 //! they have discarded the data, so the total is an upper bound of the space in use.
 //! Data that is not in the bucket yet has no entry, so its pins are stored in its inode.
 
+use curve_api::file::FILL_TIMEOUT;
+use curve_api::file::query::CachePage;
+use curve_api::proto::{AdmitCached, CachedBlock, FilePins, ListCached};
 use curve_types::Ino;
-use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::file::query::CachePage;
-use curve_wire::proto::{AdmitCached, CachedBlock, FilePins, ListCached};
 
 use crate::errno::Errno;
 use crate::ops::transaction::Transaction;

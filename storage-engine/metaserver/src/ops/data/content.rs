@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use curve_api::file::mutation::{Copied, Rewrites};
+use curve_api::file::query::FileMap;
+use curve_api::file::{FRAGMENTED, INLINE_LEN_MAX, SMALL_FILE_LEN_MAX, SMALL_FILES_MAX};
+use curve_api::proto::{CompactFile, CopyRange, FileVersion, Slice, WriteFile};
 use curve_types::planted::{self, Bug};
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::mutation::{Copied, Rewrites};
-use curve_wire::file::query::FileMap;
-use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX, SMALL_FILE_LEN_MAX, SMALL_FILES_MAX};
-use curve_wire::proto::{CompactFile, CopyRange, FileVersion, Slice, WriteFile};
 
 use crate::ops::data::blocks::{commit, discard, share, shared_key};
 use crate::ops::data::{fragmented, inline};

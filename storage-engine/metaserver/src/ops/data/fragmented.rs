@@ -1,8 +1,8 @@
 //! The queue of files to compact. A file is marked by the write that fragments it and stays marked
 //! until it is compacted, so the compactor may crash at any time.
 
+use curve_api::proto::FragmentedFile;
 use curve_types::Ino;
-use curve_wire::proto::FragmentedFile;
 
 use crate::Key;
 use crate::ops::transaction::Transaction;

@@ -4,9 +4,9 @@
 //! *Packing* moves inline slices of one or many files into a shared block.
 
 use bytes::Bytes;
+use curve_api::file::INLINE_LEN_MAX;
+use curve_api::proto::{FileAttributes, FileSlices, PackFiles, Slice};
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::INLINE_LEN_MAX;
-use curve_wire::proto::{FileAttributes, FileSlices, PackFiles, Slice};
 
 use crate::ops::data::blocks;
 use crate::ops::data::content::{overlay, part_at};

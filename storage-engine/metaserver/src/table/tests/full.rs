@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::AtomicU64;
 
-use curve_wire::proto::RecordsFill;
+use curve_api::proto::RecordsFill;
 use tempfile::TempDir;
 
 use super::*;

@@ -1,9 +1,9 @@
 //! POSIX ACLs. All expected results match ext4.
 
 use bytes::Bytes;
+use curve_api::proto::{FileName, MakeFile, SetAttributes, SetXattr, mutation::Kind};
 use curve_metaserver::{Errno, attributes, xattr, xattr_names};
 use curve_types::Ino;
-use curve_wire::proto::{FileName, MakeFile, SetAttributes, SetXattr, mutation::Kind};
 
 use crate::tree::memory::{Memory, refusal};
 

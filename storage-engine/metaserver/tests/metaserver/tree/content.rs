@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_api::file::{FRAGMENTED, RESERVATION_TTL};
+use curve_api::proto::{
+    CompactFile, Expired, ForgetBlocks, Mutation, RecordStamp, ReserveBlocks, SetAttributes, Slice,
+    WriteFile, mutation::Kind,
+};
 use curve_metaserver::{
     COMPACTION_DELAY_NS, Errno, attributes, fragmented, garbage, reserved, slices,
 };
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::{FRAGMENTED, RESERVATION_TTL};
-use curve_wire::proto::{
-    CompactFile, Expired, ForgetBlocks, Mutation, RecordStamp, ReserveBlocks, SetAttributes, Slice,
-    WriteFile, mutation::Kind,
-};
 use proptest::prelude::*;
 
 use crate::tree::memory::{Memory, refusal};

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use curve_api::proto::{
+    AllocateFile, CompactFile, CopyRange, Inos, MutationReply, RemoveFile, SetAttributes, SetQuota,
+    Slice, WriteFile, mutation::Kind,
+};
 use curve_metaserver::{
     Errno, Key, ORPHAN_TIMEOUT_NS, attributes, garbage, reserved, shared, slices,
 };
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::proto::{
-    AllocateFile, CompactFile, CopyRange, Inos, MutationReply, RemoveFile, SetAttributes, SetQuota,
-    Slice, WriteFile, mutation::Kind,
-};
 use proptest::prelude::*;
 use prost::Message;
 

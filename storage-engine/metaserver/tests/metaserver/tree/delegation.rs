@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_types::Ino;
-use curve_wire::file::DELEGATED_INODES;
-use curve_wire::proto::{
+use curve_api::file::DELEGATED_INODES;
+use curve_api::proto::{
     FileName, Inos, Mutation, MutationReply, RemoveFile, RenameFile, SetQuota, SetXattr,
     WriteBackTag, mutation::Kind,
 };
+use curve_types::Ino;
 
 use curve_metaserver::{Abort, Errno, ORPHAN_TIMEOUT_NS, attributes, list, stored_attributes};
 

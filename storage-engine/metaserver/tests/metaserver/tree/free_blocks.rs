@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use curve_api::proto::{ForgetBlocks, ReserveBlocks, Slice, WriteFile, mutation::Kind};
 use curve_metaserver::{Key, QUARANTINE_NS, REUSED_FROM, garbage};
 use curve_types::Ino;
-use curve_wire::proto::{ForgetBlocks, ReserveBlocks, Slice, WriteFile, mutation::Kind};
 use prost::Message;
 
 use crate::tree::memory::{Memory, refusal};

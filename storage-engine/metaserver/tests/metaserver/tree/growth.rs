@@ -1,9 +1,9 @@
 //! What keeps one directory with a quota from filling the records disk.
 
+use curve_api::file::mutation;
+use curve_api::proto::{LinkFile, MakeFile, Mutation, SetQuota, SetXattr, mutation::Kind};
 use curve_metaserver::{Errno, Growth, mark_for_level};
 use curve_types::{Ino, VolumeId};
-use curve_wire::file::mutation;
-use curve_wire::proto::{LinkFile, MakeFile, Mutation, SetQuota, SetXattr, mutation::Kind};
 
 use super::memory::Memory;
 

@@ -1,9 +1,9 @@
 //! The mutations of an import can be repeated, and its records keep their format.
 
 use bytes::Bytes;
+use curve_api::proto::{BeginImport, ImportEntry, ImportFiles, SourceObject, mutation::Kind};
 use curve_metaserver::{Errno, Key, attributes, slices, used_imports};
 use curve_types::Ino;
-use curve_wire::proto::{BeginImport, ImportEntry, ImportFiles, SourceObject, mutation::Kind};
 use prost::Message;
 
 use crate::tree::memory::{Memory, refusal};

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use curve_metaserver::{COLD_AFTER_NS, Errno, Key, garbage, inline_bytes, packable, slices};
-use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::INLINE_LEN_MAX;
-use curve_wire::proto::{
+use curve_api::file::INLINE_LEN_MAX;
+use curve_api::proto::{
     CopyRange, FileSlices, Mutation, PackFiles, SetAttributes, Slice, WriteBackTag, WriteFile,
     mutation::Kind,
 };
+use curve_metaserver::{COLD_AFTER_NS, Errno, Key, garbage, inline_bytes, packable, slices};
+use curve_types::{CHUNK_SIZE, Ino};
 use proptest::prelude::*;
 
 use crate::tree::memory::{Memory, refusal};

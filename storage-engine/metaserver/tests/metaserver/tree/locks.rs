@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_api::proto::{Expired, KeepLocks, LockFile, Mutation, mutation::Kind};
 use curve_metaserver::{
     ABANDONED_LOCK_TIMEOUT_NS, Errno, LOCK_TIMEOUT_NS, conflicting_lock, try_set,
 };
 use curve_types::Ino;
-use curve_wire::proto::{Expired, KeepLocks, LockFile, Mutation, mutation::Kind};
 use proptest::prelude::*;
 
 use crate::tree::memory::{Memory, refusal};

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use curve_api::proto::{
+    FileQuota, MakeFile, Mutation, MutationReply, Mutations, QuotaShare, ReserveBlocks,
+    mutation::Kind,
+};
 use curve_metaserver::{
     Abort, Errno, Key, Outcome, Records, Scan, VersionKey, Versions, attributes, execute_command,
     look_up, quota_of, quota_share,
 };
 use curve_types::Ino;
-use curve_wire::proto::{
-    FileQuota, MakeFile, Mutation, MutationReply, Mutations, QuotaShare, ReserveBlocks,
-    mutation::Kind,
-};
 
 /// Records in memory.
 #[derive(Clone)]

@@ -7,11 +7,9 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
 use bytes::Bytes;
+use curve_api::file::BATCH_MUTATIONS_MAX;
+use curve_api::proto::{LinkFile, RemoveFile, RenameFile, SetAttributes, SetXattr, mutation::Kind};
 use curve_types::Ino;
-use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::proto::{
-    LinkFile, RemoveFile, RenameFile, SetAttributes, SetXattr, mutation::Kind,
-};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use proptest::prelude::*;
 
@@ -237,7 +235,7 @@ fn setattr_changes_only_the_requested_attributes() {
     let now = memory.change(Kind::SetAttributes(request)).expect("change").changed.remove(0);
     let mode = libc::S_IFREG | 0o755;
     let (modified_ns, changed_ns) = (memory.now_ns, memory.now_ns);
-    let expected = curve_wire::proto::FileAttributes {
+    let expected = curve_api::proto::FileAttributes {
         mode,
         uid: 7,
         size: 4096,
@@ -271,7 +269,7 @@ fn extended_attributes_are_kept_up_to_their_limits() {
     assert_eq!(set("user.b", 64 << 10, false, false), Err(Errno::ENOSPC));
     assert_eq!(set("", 1, false, false), Err(Errno::ERANGE));
     assert_eq!(refusal(xattr(&memory, ino, b"user.a")).map(|value| value.len()), Ok(20));
-    let removed = curve_wire::proto::FileName { ino: ino.0, name: "user.a".into() };
+    let removed = curve_api::proto::FileName { ino: ino.0, name: "user.a".into() };
     let reply = memory.change(Kind::RemoveXattr(removed)).expect("remove");
     assert!(!reply.changed[0].has_xattrs);
     assert_eq!(refusal(xattr(&memory, ino, b"user.a")), Err(Errno::ENODATA));

@@ -1,8 +1,8 @@
 //! An orphan survives while it is open, and is then deleted with its blocks.
 
+use curve_api::proto::{Inos, LinkFile, OrphanFile, RemoveFile, mutation::Kind};
 use curve_metaserver::{Errno, ORPHAN_TIMEOUT_NS, attributes, garbage, orphans};
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::proto::{Inos, LinkFile, OrphanFile, RemoveFile, mutation::Kind};
 
 use crate::tree::content::File;
 use crate::tree::memory::{Memory, refusal};

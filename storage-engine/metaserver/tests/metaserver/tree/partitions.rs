@@ -4,15 +4,15 @@ mod cluster;
 mod recovery;
 mod snapshots;
 
+use curve_api::proto::{
+    CopyRange, EndSession, FileRecord, ForgetBlocks, IntentRecords, LinkFile, LockFile, RemoveFile,
+    RenameFile, ReserveBlocks, SetAttributes, SetQuota, Slice, WriteFile, mutation::Kind,
+};
 use curve_metaserver::{
     Abort, Errno, Key, LOCK_TIMEOUT_NS, RecordView, attributes, borrowed, garbage, look_up,
     reserved, slices,
 };
 use curve_types::Ino;
-use curve_wire::proto::{
-    CopyRange, EndSession, FileRecord, ForgetBlocks, IntentRecords, LinkFile, LockFile, RemoveFile,
-    RenameFile, ReserveBlocks, SetAttributes, SetQuota, Slice, WriteFile, mutation::Kind,
-};
 use proptest::prelude::*;
 
 use self::cluster::{Cluster, PARTITIONS, Task, placing};

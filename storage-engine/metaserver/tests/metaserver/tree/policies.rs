@@ -1,14 +1,14 @@
 //! The records behind data policies: the cache index, moved blocks and conditional renames.
 
-use curve_metaserver::{Errno, attributes, file_pins, list_cached, reserved};
-use curve_types::Ino;
-use curve_wire::file::MOVED_BLOCK;
-use curve_wire::file::query::CachePage;
-use curve_wire::proto::mutation::Kind;
-use curve_wire::proto::{
+use curve_api::file::MOVED_BLOCK;
+use curve_api::file::query::CachePage;
+use curve_api::proto::mutation::Kind;
+use curve_api::proto::{
     AdmitCached, CachedBlocks, ExpectedFile, FilePins, ListCached, NoteAccess, RenameFile,
     ReserveBlocks,
 };
+use curve_metaserver::{Errno, attributes, file_pins, list_cached, reserved};
+use curve_types::Ino;
 
 use crate::tree::memory::{Memory, refusal};
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use curve_api::proto::{
+    FileName, FileQuota, Inos, LinkFile, Mutation, Mutations, QuotaCeiling, RemoveFile, RenameFile,
+    ReserveQuota, SetAttributes, SetQuota, SetXattr, WriteFile, mutation::Kind,
+};
 use curve_metaserver::{
     Errno, GRANT_TIMEOUT_NS, ORPHAN_TIMEOUT_NS, attributes, list, mark_for_level, orphans, xattr,
 };
 use curve_types::Ino;
-use curve_wire::proto::{
-    FileName, FileQuota, Inos, LinkFile, Mutation, Mutations, QuotaCeiling, RemoveFile, RenameFile,
-    ReserveQuota, SetAttributes, SetQuota, SetXattr, WriteFile, mutation::Kind,
-};
 use proptest::prelude::*;
 
 use crate::tree::memory::{Memory, done, refusal};

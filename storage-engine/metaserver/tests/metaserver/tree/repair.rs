@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, Key, NameHash, ORPHAN_TIMEOUT_NS, attributes, orphans};
-use curve_types::Ino;
-use curve_wire::proto::{
+use curve_api::proto::{
     FileName, Inos, MutationReply, RemoveFile, RenameFile, RepairInode, SetAttributes, SetQuota,
     mutation::Kind,
 };
+use curve_metaserver::{Errno, Key, NameHash, ORPHAN_TIMEOUT_NS, attributes, orphans};
+use curve_types::Ino;
 
 use crate::tree::memory::{Memory, refusal};
 

@@ -305,7 +305,7 @@ pub fn check_mixture(found: &[u8], versions: &[Bytes]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::FileAttributes;
+    use curve_api::proto::FileAttributes;
 
     use super::*;
 

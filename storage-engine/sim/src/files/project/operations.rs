@@ -3,11 +3,11 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use curve_api::file::INLINE_LEN_MAX;
+use curve_api::proto::{CopyRange, RenameFile, SetAttributes};
 use curve_fs::{Position, WriteMode};
 use curve_testbed::network;
 use curve_types::Ino;
-use curve_wire::file::INLINE_LEN_MAX;
-use curve_wire::proto::{CopyRange, RenameFile, SetAttributes};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 

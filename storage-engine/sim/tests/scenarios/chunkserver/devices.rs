@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use curve_api::proto::ClusterStatus;
 use curve_client::{BlockDevice, Volume};
 use curve_diskserver::StoreOptions;
 use curve_sim::{Scenario, Stage};
@@ -13,7 +14,6 @@ use curve_store::{LogEntry, RecoveredGroup, SimDisk, Store};
 use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_types::ByteSize;
-use curve_wire::proto::ClusterStatus;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 

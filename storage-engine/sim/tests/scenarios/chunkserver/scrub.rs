@@ -1,11 +1,11 @@
 //! Scrubs repair the blocks that no client reads, and find replicas that have diverged.
 
 use anyhow::{Context, ensure};
+use curve_api::proto::{Comparison, ScrubOrder};
 use curve_client::BlockDevice;
 use curve_diskserver::DiskServer;
 use curve_testbed::script;
 use curve_types::BLOCK_SIZE;
-use curve_wire::proto::{Comparison, ScrubOrder};
 
 use super::{BLOCK, Chunk, NAMES, filled};
 use crate::probes::{MDS_ONLY, digest_of, report_of};

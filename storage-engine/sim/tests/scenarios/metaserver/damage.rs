@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_api::proto::{Comparison, EndedScrub, Mutations, mutation};
 use curve_diskserver::DiskServer;
 use curve_sim::{Stage, unlock_records};
-use curve_wire::proto::{Comparison, EndedScrub, Mutations, mutation};
 use tokio::time::sleep;
 
 use super::{Listing, Mount, NAMES, look_up, make, unlink};

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use curve_testbed::script;
-use curve_types::SessionId;
-use curve_wire::chunk::{ChunkRange, Command, Writer, decode_reply};
-use curve_wire::file::LEASE;
-use curve_wire::proto::{
+use curve_api::file::LEASE;
+use curve_api::proto::{
     EndSession, LockFile, Mutation, MutationReply, Mutations, RenewLease, SetAttributes,
     WriteBackTag, mutation, query,
 };
+use curve_testbed::script;
+use curve_types::SessionId;
+use curve_wire::chunk::{ChunkRange, Command, Writer, decode_reply};
 use prost::Message;
 use tokio::time::Instant;
 

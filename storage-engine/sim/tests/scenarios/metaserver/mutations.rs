@@ -2,9 +2,9 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
+use curve_api::proto::{EndSession, Mutation, MutationReply, Mutations, mutation, query};
 use curve_types::CHUNK_SIZE;
 use curve_wire::chunk::ChunkError;
-use curve_wire::proto::{EndSession, Mutation, MutationReply, Mutations, mutation, query};
 use prost::Message;
 
 use super::{Listing, Mount, NAMES, look_up, make, unlink};

@@ -1,5 +1,5 @@
+use curve_api::proto::FileAttributes;
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 
 use super::*;
 use crate::metadata::paths::Entry;

@@ -2,8 +2,8 @@
 //! others are unknown, extreme or malformed.
 
 use bytes::Bytes;
+use curve_api::proto::{self, policy_change::Kind as Change};
 use curve_types::{METADATA_CLASS, SHARDS_PER_POOL, ShardRange};
-use curve_wire::proto::{self, policy_change::Kind as Change};
 
 use crate::log::{self, WireId, command::Kind};
 use crate::state::State;

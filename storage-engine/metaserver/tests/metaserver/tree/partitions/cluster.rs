@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use curve_metaserver::{Errno, Key, ORPHAN_TIMEOUT_NS, orphans, quota_share, unfinished};
-use curve_types::Ino;
-use curve_wire::proto::{
+use curve_api::proto::{
     FileRecord, Inos, IntentRecords, MakeFile, Mutation, MutationReply, mutation::Kind,
 };
+use curve_metaserver::{Errno, Key, ORPHAN_TIMEOUT_NS, orphans, quota_share, unfinished};
+use curve_types::Ino;
 
 use crate::tree::memory::{Memory, done, making};
 

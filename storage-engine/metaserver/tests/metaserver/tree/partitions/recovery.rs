@@ -1,9 +1,9 @@
 //! A forced recovery that loses one partition's last commands does not harm the others.
 
-use curve_metaserver::{Errno, attributes, garbage};
-use curve_wire::proto::{
+use curve_api::proto::{
     CopyRange, FileName, ForgetBlocks, ReserveBlocks, SetQuota, Slice, WriteFile, mutation::Kind,
 };
+use curve_metaserver::{Errno, attributes, garbage};
 
 use super::cluster::placing;
 use super::{ROOT, removing, renaming, resizing, spread};

@@ -6,16 +6,16 @@ mod model;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use curve_api::file::SNAPSHOT_FREEZE_MAX;
+use curve_api::proto::{
+    CloneFiles, FileAttributes, FileName, FileSnapshot, LinkFile, PrepareSnapshot, ReserveBlocks,
+    SetQuota, Slice, WriteFile, mutation::Kind,
+};
 use curve_metaserver::{
     Abort, Errno, Key, Records, SnapshotView, UNNAMED_TIMEOUT_NS, attributes, due_snapshots,
     garbage, list, shared, shared_blocks, slices, snapshot_bytes, xattr, xattr_names,
 };
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::SNAPSHOT_FREEZE_MAX;
-use curve_wire::proto::{
-    CloneFiles, FileAttributes, FileName, FileSnapshot, LinkFile, PrepareSnapshot, ReserveBlocks,
-    SetQuota, Slice, WriteFile, mutation::Kind,
-};
 
 use super::cluster::{Cluster, PARTITIONS, Task, placing};
 use super::{ROOT, removing, renaming, resizing, spread};

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use curve_metaserver::{borrowed, changed_ranges, export, quota_share};
-use curve_wire::file::CHANGED_RANGE_LEN;
-use curve_wire::proto::{
+use curve_api::file::CHANGED_RANGE_LEN;
+use curve_api::proto::{
     ChangedRanges, CopyRange, ExportRecords, ExportedRecords, FileRecord, ForgetBlocks,
     RecordBatch, RemoveFile,
 };
+use curve_metaserver::{borrowed, changed_ranges, export, quota_share};
 
 use super::*;
 use crate::tree::memory::refusal;

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use curve_metaserver::{borrowed, orphans};
-use curve_wire::proto::{
+use curve_api::proto::{
     ClosedFiles, CompactFile, CopyRange, FileSlices, ForgetBlocks, PackFiles, SetXattr,
 };
+use curve_metaserver::{borrowed, orphans};
 use proptest::prelude::*;
 
 use super::*;
@@ -316,7 +316,7 @@ impl World {
     fn remove_all_files(&mut self) {
         for entry in list(self.cluster.at(ROOT), ROOT, 0, usize::MAX).expect("read") {
             let remove = if entry.mode == libc::S_IFDIR { Kind::RemoveTree } else { Kind::Unlink };
-            let name = curve_wire::proto::RemoveFile { parent: ROOT.0, name: entry.name };
+            let name = curve_api::proto::RemoveFile { parent: ROOT.0, name: entry.name };
             self.cluster.change(ROOT, remove(name));
         }
     }

@@ -19,8 +19,8 @@ use prost::{DecodeError, Message};
 use thiserror::Error;
 
 pub use self::conflict::{Conflict, IntentId};
-use crate::chunk::{ChunkMessageError, ChunkRange, Read};
 use crate::proto::{self, FileAttributes, FileVersion, Slice};
+use curve_wire::chunk::{ChunkMessageError, ChunkRange, Read};
 
 /// How far a session's newest mutation may be ahead of its oldest in-flight one. This many replies
 /// are cached per session.
