@@ -2,8 +2,8 @@
 //!
 //! The default run builds the programs first, then runs the cluster, playground and unit suites
 //! one after the other, while the unit tests compile and the lints and the simulator run at idle
-//! priority. Cluster and playgrounds do not overlap: together they saturate two processors, so that
-//! timing assertions fail, and their preallocated devices need too much disk.
+//! priority. Cluster and playgrounds do not overlap: together they saturate two processors, and their
+//! preallocated devices need too much disk.
 
 mod conformance;
 mod long;
@@ -38,7 +38,7 @@ pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
 pub const LONG_ENV: &str = "CURVE_LONG";
 const FUZZ_EACH: Duration = Duration::from_secs(600);
 /// The devices of the playgrounds that run at once.
-const PLAYGROUNDS_GB: u64 = 30;
+const PLAYGROUNDS_GB: u64 = 13;
 /// The same with `--long`, in which the pool of the `applications` test alone takes 45 GB.
 const LONG_PLAYGROUNDS_GB: u64 = 60;
 /// The programs, the tests and the lints in the build directory.
@@ -115,15 +115,15 @@ impl<'a> Run<'a> {
         let programs = deploy::target_dir(paths)?.join("debug");
         scratch::remove_abandoned(Path::new(scratch::TESTS_DIR))?;
         check_requirements(paths, selection, &names, &programs)?;
-        let (tools, nextest) = report.stage("tools", || {
-            packages::install()?;
-            // Each lane compiles while the other waits for downloads.
-            thread::scope(|scope| {
-                let others = scope.spawn(|| install_other_tools(paths, selection));
-                let tools = step("tools", |step| Tools::ensure(paths, step, &names));
-                Ok((tools?, join(others)?))
-            })
-        })?;
+        report.stage("Debian packages", packages::install)?;
+        // Each lane compiles while the other waits for downloads.
+        let (tools, nextest) = thread::scope(|scope| {
+            let install_others = || install_other_tools(paths, selection);
+            let others = scope.spawn(move || report.stage("other tools", install_others));
+            let install = || step("tools", |step| Tools::ensure(paths, step, &names));
+            (report.stage("tools", install), join(others))
+        });
+        let (tools, nextest) = (tools?, nextest?);
         Ok(Run { paths, selection, report, tools, nextest, programs })
     }
 

@@ -40,6 +40,6 @@ pub use keys::{KubernetesLogin, MasterKeyOptions, VaultOptions};
 pub use options::{
     DEVICE_SIZE_DEFAULT, MdsOptions, OUT_AFTER_DEFAULT, OptionsError, ParsePeerError, Peer,
 };
-pub use run::{Listeners, RunError, run, serve};
+pub use run::{RunError, run};
 pub use state::validate_name;
 pub use state_copy::{STATE_BYTES_MAX, StateFile, StateFileError};

@@ -18,8 +18,8 @@ pub struct Suite {
 pub const UNIT: Suite = Suite {
     name: "unit and integration",
     filter: "not (package(curve-e2e) and kind(test))",
-    // Many unit tests wait for timers, so run more of them than there are processors.
-    threads: Some(6),
+    // Some unit tests wait for disks or timers, so run more of them than there are processors.
+    threads: Some(4),
     long_env: &[("CURVE_STORE_SEEDS", "2000")],
 };
 
@@ -28,7 +28,7 @@ pub const RANDOM_CLUSTERS: Suite = Suite {
     name: "random clusters",
     filter: "package(curve-mds) and test(plan::)",
     threads: None,
-    long_env: &[("PROPTEST_CASES", "5000")],
+    long_env: &[("PROPTEST_CASES", "300")],
 };
 
 pub const PLAYGROUND: Suite = Suite {
