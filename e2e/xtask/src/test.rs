@@ -176,12 +176,8 @@ impl<'a> Run<'a> {
         let e2e = e2e?;
         thread::scope(|scope| {
             let suites = scope.spawn(|| {
-                let on_cluster =
-                    cluster.map_or(Ok(()), |cluster| self.cluster_suite(&cluster?, &e2e));
-                // Deleting the cluster's files mostly waits for the disk.
-                let removal = with_cluster.then(|| scope.spawn(|| self.remove_cluster_in_ci()));
-                let playground = self.suite(&suites::PLAYGROUND, &e2e);
-                on_cluster.and(removal.map_or(Ok(()), join)).and(playground)
+                let on_cluster = cluster.map_or(Ok(()), |cluster| self.end_to_end(&cluster?, &e2e));
+                on_cluster.and(self.suite(&suites::PLAYGROUND, &e2e))
             });
             let unit_tests = self.build_unit_tests(Priority::Idle);
             let idle = scope.spawn(|| {

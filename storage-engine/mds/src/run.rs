@@ -121,14 +121,14 @@ pub enum RunError {
 }
 
 /// Sockets that an MDS serves.
-pub struct Listeners {
-    pub grpc: Listener,
-    pub raft: Listener,
-    pub metrics: Listener,
+struct Listeners {
+    grpc: Listener,
+    raft: Listener,
+    metrics: Listener,
 }
 
 impl Listeners {
-    pub async fn bind(options: &MdsOptions) -> Result<Self, RunError> {
+    async fn bind(options: &MdsOptions) -> Result<Self, RunError> {
         let bind = async |address: SocketAddr| {
             let error = |source| RunError::Listen { address, source };
             net::bind(address).await.map_err(error)
@@ -148,16 +148,6 @@ pub async fn run(
 ) -> Result<(), RunError> {
     options.validate()?;
     let listeners = Listeners::bind(&options).await?;
-    serve(options, listeners, shutdown).await
-}
-
-/// As `run`, on sockets that are already bound.
-pub async fn serve(
-    options: MdsOptions,
-    listeners: Listeners,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), RunError> {
-    options.validate()?;
     let identity = Certificates::load(&options.tls_dir)?;
     let cluster_keys = ClusterKeys::load(&options.tls_dir)?;
     let peer_key = cluster_keys.mds_peers.clone();

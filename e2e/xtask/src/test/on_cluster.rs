@@ -43,7 +43,7 @@ impl Run<'_> {
         self.cluster_suite(cluster, binaries).and(self.remove_cluster_in_ci())
     }
 
-    pub(super) fn cluster_suite(&self, cluster: &Cluster, binaries: &Binaries) -> Result<()> {
+    fn cluster_suite(&self, cluster: &Cluster, binaries: &Binaries) -> Result<()> {
         self.install(cluster)?;
         self.suite_on(cluster, &suites::CLUSTER, binaries).map(drop)
     }
