@@ -68,6 +68,12 @@ fn data_that_0_3_0_wrote_at_level_1_is_intact() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: the data of 0.3.0 has the same feature level"]
+fn data_that_0_4_0_wrote_at_level_2_is_intact() -> Result<()> {
+    data_is_intact("held-at-2", &V0_4.fixtures(&Paths::from_env()?).join(HELD), 2)
+}
+
+#[test]
 fn devices_that_0_3_0_could_not_migrate_are_intact() -> Result<()> {
     unmigrated::is_intact(&V0_3.fixtures(&Paths::from_env()?), &Directory::create("unmigrated")?)
 }
