@@ -29,10 +29,6 @@ pub use causes::with_causes;
 
 /// Generated from `proto/curve/transport.proto`.
 pub mod proto {
-    #![expect(
-        clippy::all,
-        clippy::allow_attributes_without_reason,
-        reason = "generated code is not ours to style"
-    )]
+    #![expect(clippy::all, reason = "generated code is not ours to style")]
     tonic::include_proto!("curve.v1");
 }

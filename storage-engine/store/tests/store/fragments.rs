@@ -81,8 +81,9 @@ fn chunks_become_contiguous_when_all_free_space_is_in_gaps() {
         let volumes = 1..=22;
         let disk = sim_small(128 << 20, 1 << 20, 32 * u64::from(BLOCKS));
         let small = StoreOptions { overlay_bytes_max: 1 << 20, ..options() };
-        let soon = StoreOptions { defragment_after: Duration::from_secs(1), ..small };
-        let (store, _) = open_with(&disk, soon);
+        // A compaction that overlaps with the writes may fail, and the next one waits for minutes.
+        let never = StoreOptions { defragment_after: Duration::MAX, ..small.clone() };
+        let (store, _) = open_with(&disk, never);
         let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
         let blocks = volumes.clone().flat_map(|n| (0..BLOCKS).map(move |block| (n, block)));
         let (mut blocks, mut rng) = (blocks.collect::<Vec<_>>(), SmallRng::seed_from_u64(1));
@@ -95,6 +96,12 @@ fn chunks_become_contiguous_when_all_free_space_is_in_gaps() {
             }
         }
         checkpoint(&store).expect("checkpoint");
+        drop((group, store));
+        let soon = StoreOptions { defragment_after: Duration::from_secs(1), ..small };
+        let (store, mut found) = open_with(&disk, soon);
+        let group = found.remove(0).group;
+        // Notes the fragmented chunks, as a scrub does.
+        volumes.clone().for_each(|n| drop(group.table_blocks(chunk(id(n), 0)).expect("blocks")));
         let began = Instant::now();
         loop {
             let extents: Vec<u64> = volumes.clone().map(|n| extents(&disk, &group, n)).collect();

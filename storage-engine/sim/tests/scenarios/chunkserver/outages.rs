@@ -25,7 +25,7 @@ async fn check_under_load(volume: &Volume, faults: impl Future<Output = ()>) -> 
         let mut written = 0;
         while !is_done.get() {
             let chunk = rand::random_range(0..volume.size() / CHUNK_SIZE);
-            let first = chunk * BLOCKS_PER_CHUNK as u64 + rand::random_range(0..32);
+            let first = chunk * BLOCKS_PER_CHUNK + rand::random_range(0..32);
             let count = rand::random_range(1..=8);
             let version = ledger.sending(first, count);
             volume.write(first * BLOCK_SIZE, pattern::fill(first, count, version)).await?;
