@@ -310,7 +310,7 @@ fn long_files(at: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Idle open files do not monopolize the write buffer.
+/// Idle open files do not monopolize the write buffer. Only for `--long`.
 fn room_is_made(here: &Path, there: &Path) -> Result<()> {
     const LEN: u64 = MEMORY / 16;
     let names = ["idle", "also idle", "busy"];

@@ -73,7 +73,7 @@ fn wait_steady(playground: &Playground) -> Result<()> {
     Ok(())
 }
 
-/// Injects `fault` under load and returns the maximum write latency.
+/// Injects `fault` under load and returns the maximum write latency. Only for `--long`.
 async fn longest_wait(
     playground: &Playground,
     volume: &Volume,

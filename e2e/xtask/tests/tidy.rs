@@ -1,5 +1,5 @@
 //! Rules of the tree that the compiler does not check: dependencies between crates, file headers
-//! and lengths, and references in the documentation. Cheap enough for every test run.
+//! and lengths, tests that bound real time, and references in the documentation. Cheap enough for every test run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,6 +8,15 @@ use std::path::{Path, PathBuf};
 const BEHIND_A_BOUNDARY: &[(&str, &[&str])] = &[
     ("openraft", &["curve-raft"]),
     ("kube", &["curve-operator", "curve-csi", "curve-kubernetes", "curve"]),
+];
+
+/// Directories whose tests run in simulated time.
+const SIMULATED_TESTS: &[&str] = &[
+    "storage-engine/mds/src/run/tests",
+    "storage-engine/mds/src/service/tests",
+    "storage-engine/raft/src/tests",
+    "storage-engine/sim",
+    "storage-engine/testbed",
 ];
 
 const PRODUCTION_LINES_MAX: usize = 1000;
@@ -205,6 +214,40 @@ fn production_files_stay_short() {
         })
         .collect();
     assert!(long.is_empty(), "more than {PRODUCTION_LINES_MAX} lines:\n{}", long.join("\n"));
+}
+
+/// The assertions of a test file that limit an elapsed time, except by a deadline for hangs. A
+/// function is exempt if its attributes or its comment say that it is long or has a paused clock.
+fn bounds_on_time(text: &str) -> Vec<&str> {
+    let mut is_exempt = false;
+    let mut found = Vec::new();
+    for line in text.lines() {
+        is_exempt &= line != "}";
+        is_exempt |= ["#[ignore", "`--long`", "start_paused"].iter().any(|it| line.contains(it));
+        let is_assertion = line.contains("assert!(") || line.contains("ensure!(");
+        let detects_hang = line.contains("HANG_TIMEOUT") || line.contains("wait::deadline()");
+        if is_assertion && line.contains("elapsed() <") && !detects_hang && !is_exempt {
+            found.push(line.trim());
+        }
+    }
+    found
+}
+
+#[test]
+fn no_default_test_bounds_real_time() {
+    let bounded = "fn a() {\n    assert!(began.elapsed() < SECOND);\n}\n";
+    assert_eq!(bounds_on_time(bounded).len(), 1);
+    assert_eq!(bounds_on_time(&format!("#[ignore]\n{bounded}{bounded}")).len(), 1);
+
+    let mut found = Vec::new();
+    for path in all_rust_files().into_iter().filter(|path| is_test(path)) {
+        let is_simulated = SIMULATED_TESTS.iter().any(|dir| path.starts_with(root().join(dir)));
+        let text = read(&path);
+        if !is_simulated && !text.contains("use curve_testbed") && !path.ends_with("tidy.rs") {
+            found.extend(bounds_on_time(&text).iter().map(|line| format!("{path:?}: {line}")));
+        }
+    }
+    assert!(found.is_empty(), "make these scenarios, or long tests:\n{}", found.join("\n"));
 }
 
 #[test]

@@ -23,7 +23,7 @@ use crate::record::key::NameHash;
 use crate::space::Space;
 
 pub const COPYSET: CopysetId = CopysetId(3);
-const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
+const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub fn open(dir: &Path) -> io::Result<Tables> {
     Tables::open(dir, 1 << 20, Arc::new(Space::of(dir.into())))
@@ -94,7 +94,7 @@ fn full_memtables_are_flushed_in_the_background() -> io::Result<()> {
     let record = |number| (Key::Inode(Ino::new(0, number)), Some(vec![7; 10_000]));
     put(&table, 1, VolumeId::random(), (0..=MEMTABLE_BYTES_MAX / 10_000).map(record).collect())?;
     while table.records.unflushed_bytes() > 0 {
-        assert!(began.elapsed() < FLUSHED_WITHIN, "they are never flushed");
+        assert!(began.elapsed() < HANG_TIMEOUT, "they are never flushed");
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
@@ -118,7 +118,7 @@ fn a_lookup_reads_little_where_the_cache_has_small_shards() -> io::Result<()> {
         table.sync()?;
     }
     while table.records.l0_table_count() >= 4 {
-        assert!(began.elapsed() < FLUSHED_WITHIN, "they are never compacted");
+        assert!(began.elapsed() < HANG_TIMEOUT, "they are never compacted");
         std::thread::sleep(Duration::from_millis(10));
     }
     let (partition, before) = (table.partition(volume, 0), table.records.metrics().block_io());
