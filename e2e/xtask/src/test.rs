@@ -23,6 +23,7 @@ use self::nextest::Binaries;
 use self::report::Report;
 use self::suites::Suite;
 use crate::check;
+use crate::cluster::NODE_GB;
 use crate::cluster::record::ClusterLock;
 use crate::command::{self, Priority};
 use crate::paths::Paths;
@@ -42,7 +43,7 @@ const PLAYGROUNDS_GB: u64 = 13;
 /// The same with `--long`, in which the pool of the `applications` test alone takes 45 GB.
 const LONG_PLAYGROUNDS_GB: u64 = 60;
 /// The programs, the tests and the lints in the build directory.
-const BUILD_GB: u64 = 10;
+const BUILD_GB: u64 = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
@@ -176,7 +177,8 @@ impl<'a> Run<'a> {
         let e2e = e2e?;
         thread::scope(|scope| {
             let suites = scope.spawn(|| {
-                let on_cluster = cluster.map_or(Ok(()), |cluster| self.end_to_end(&cluster?, &e2e));
+                let on_cluster =
+                    cluster.map_or(Ok(()), |cluster| self.end_to_end_and_remove(&cluster?, &e2e));
                 on_cluster.and(self.suite(&suites::PLAYGROUND, &e2e))
             });
             let unit_tests = self.build_unit_tests(Priority::Idle);
@@ -269,7 +271,9 @@ fn check_requirements(
     requirements.mounts |= has_playgrounds || part == Part::CsiSanity;
     if has_playgrounds && selection.name.is_none() {
         let gigabytes = if selection.long { LONG_PLAYGROUNDS_GB } else { PLAYGROUNDS_GB };
-        requirements.space.push((scratch::TESTS_DIR.into(), gigabytes));
+        // The cluster is removed before the playgrounds start.
+        let freed = u64::from(nodes) * NODE_GB;
+        requirements.space.push((scratch::TESTS_DIR.into(), gigabytes.saturating_sub(freed)));
     }
     requirements.check()
 }

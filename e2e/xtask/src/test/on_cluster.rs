@@ -43,9 +43,23 @@ impl Run<'_> {
         self.cluster_suite(cluster, binaries).and(self.remove_cluster_in_ci())
     }
 
-    fn cluster_suite(&self, cluster: &Cluster, binaries: &Binaries) -> Result<()> {
+    /// The stages that follow need the cluster's disk space and CPU time, so it is kept only for
+    /// inspection after a failure.
+    pub(super) fn end_to_end_and_remove(
+        &self,
+        cluster: &Cluster,
+        binaries: &Binaries,
+    ) -> Result<()> {
+        match self.cluster_suite(cluster, binaries) {
+            Ok(true) => self.report.stage("remove Kubernetes", || self.remove_cluster()),
+            failed => failed.and(self.remove_cluster_in_ci()),
+        }
+    }
+
+    /// True if it passed.
+    fn cluster_suite(&self, cluster: &Cluster, binaries: &Binaries) -> Result<bool> {
         self.install(cluster)?;
-        self.suite_on(cluster, &suites::CLUSTER, binaries).map(drop)
+        self.suite_on(cluster, &suites::CLUSTER, binaries)
     }
 
     pub(super) fn soak(&self, binaries: &Binaries) -> Result<()> {
