@@ -111,6 +111,7 @@ fn data_is_intact(name: &str, fixtures: &Path, level: u32) -> Result<()> {
     playground.kill_all()?;
     let playground = Playground::start(&directory, &[])?;
     contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
+    contents::make_room_for_files(&playground)?;
     takes_new_writes(&playground, &directory, level)?;
     playground.stop()
 }

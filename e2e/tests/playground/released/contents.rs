@@ -53,6 +53,8 @@ pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> R
             }
         }
     }
+    let overcommit = ask("pool list")?[0]["overcommit_percent"].to_string();
+    make_room_for_files(playground)?;
     let mut file_systems = FILE_SYSTEMS.to_vec();
     if level >= 1 {
         level_1::describe(playground, directory, &mut facts)?;
@@ -74,7 +76,14 @@ pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> R
             facts.add(format!("quota {name}:{path} {quota}"));
         }
     }
+    playground.curve(&["pool", "set-overcommit", "default", &overcommit])?;
     Ok(facts)
+}
+
+/// Volumes have provisioned most of the small devices. The copysets share the rest, so whether a file
+/// fits would depend on how many of them have split by then.
+pub fn make_room_for_files(playground: &Playground) -> Result<()> {
+    playground.curve(&["pool", "set-overcommit", "default", "300"]).map(drop)
 }
 
 pub fn select(object: &Value, keys: &str) -> String {
