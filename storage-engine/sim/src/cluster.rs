@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use curve_client::MdsClient;
+use curve_client::{CreateVolume, MdsClient};
 use curve_diskserver::{DiskServerError, DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_mds::MdsOptions;
 use curve_metaserver::MetaServerOptions;
 use curve_testbed::hosts::Hosts;
 use curve_testbed::network::Name;
-use curve_types::{ByteSize, METADATA_CLASS};
+use curve_types::{ByteSize, METADATA_CLASS, StripeUnit, VolumeLimits};
 use curve_wire::auth::Key;
 use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, MASTER_KEY_FILE, Role};
 use curve_wire::tls::Certificates;
@@ -24,6 +24,23 @@ use crate::tally::Tally;
 pub const MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
 pub const CHUNKSERVERS: [&str; 6] = ["cs-0", "cs-1", "cs-2", "cs-3", "cs-4", "cs-5"];
 pub const METASERVERS: [&str; 6] = ["ms-0", "ms-1", "ms-2", "ms-3", "ms-4", "ms-5"];
+/// The pool that every cluster starts with.
+pub const POOL: &str = "default";
+
+/// The request for a plain volume in [`POOL`].
+pub fn volume_request(name: &str, size: u64) -> CreateVolume {
+    CreateVolume {
+        owner: None,
+        name: name.to_owned(),
+        pool: POOL.to_owned(),
+        size,
+        limits: VolumeLimits::default(),
+        stripe_unit: StripeUnit::default(),
+        source: None,
+        encrypted: false,
+        host: String::new(),
+    }
+}
 
 /// The hosts of a simulation besides the MDS.
 #[derive(Clone, Copy)]

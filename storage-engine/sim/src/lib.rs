@@ -26,7 +26,7 @@ mod tally;
 mod witness;
 mod workload;
 
-pub use crate::cluster::{CHUNKSERVERS, MDS, METASERVERS, unlock_records};
+pub use crate::cluster::{CHUNKSERVERS, MDS, METASERVERS, unlock_records, volume_request};
 pub use crate::files::bucket::{self, Bucket};
 pub use crate::run::{Report, run_seed};
 pub use crate::scenario::{Scenario, Stage};

@@ -10,23 +10,20 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use curve_api::proto::{ClusterStatus, Health};
-use curve_client::{AttachOptions, CreateVolume, FileStore, MdsClient, Volume};
+use curve_client::{AttachOptions, FileStore, MdsClient, Volume};
 use curve_diskserver::{DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_mds::{MdsOptions, OUT_AFTER_DEFAULT};
 use curve_store::SimDisk;
 use curve_testbed::network::Name;
 use curve_testbed::script;
-use curve_types::{StripeUnit, VolumeLimits};
 use curve_wire::pki::Role;
 use futures::FutureExt;
 use tokio::sync::oneshot;
 
-use crate::cluster::{self, CHUNKSERVERS, Cluster, MDS, METASERVERS, Topology};
+use crate::cluster::{self, CHUNKSERVERS, Cluster, MDS, METASERVERS, POOL, Topology};
 use crate::files::bucket::{self, Bucket};
 use crate::witness::Witnesses;
 
-/// The pool that every cluster starts with.
-const POOL: &str = "default";
 /// The servers that have certificates.
 const ALL_SERVERS: Topology =
     Topology { chunkservers: &CHUNKSERVERS, metaservers: &METASERVERS, clients: &[], admins: &[] };
@@ -228,24 +225,9 @@ impl Stage {
         self.wait_for("a healthy cluster", is_healthy).await
     }
 
-    /// The request for a plain volume in the default pool.
-    pub fn volume_request(name: &str, size: u64) -> CreateVolume {
-        CreateVolume {
-            owner: None,
-            name: name.to_owned(),
-            pool: POOL.to_owned(),
-            size,
-            limits: VolumeLimits::default(),
-            stripe_unit: StripeUnit::default(),
-            source: None,
-            encrypted: false,
-            host: String::new(),
-        }
-    }
-
     /// Creates a volume in the default pool, and attaches it.
     pub async fn create_volume(&self, name: &str, size: u64) -> Result<Volume> {
-        self.mds.create_volume(Self::volume_request(name, size)).await?;
+        self.mds.create_volume(cluster::volume_request(name, size)).await?;
         self.attach(name).await
     }
 

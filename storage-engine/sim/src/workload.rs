@@ -20,19 +20,18 @@ use curve_client::{
     AttachOptions, BlockDevice, CreateVolume, MdsClient, Session, Volume, VolumeOptions,
 };
 use curve_testbed::network::{self, Name};
-use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
+use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
 use curve_wire::follower_read;
 use futures::future::OptionFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::blocks::CHUNKSERVERS;
+use crate::cluster::{POOL, volume_request};
 use crate::history::{History, Kind};
 use crate::local;
 use crate::tally::Tally;
 
-/// The pool that every cluster starts with.
-const POOL: &str = "default";
 const LOCAL_POOL: &str = "local";
 const VOLUME: &str = "volume";
 const NODE: &str = "sim";
@@ -144,17 +143,7 @@ pub async fn make(mds: &MdsClient, name: &str, size: u64) -> Result<()> {
 }
 
 async fn make_in(mds: &MdsClient, pool: &str, name: &str, size: u64) -> Result<()> {
-    let volume = CreateVolume {
-        owner: None,
-        name: name.to_owned(),
-        pool: pool.to_owned(),
-        size,
-        limits: VolumeLimits::default(),
-        stripe_unit: StripeUnit::default(),
-        source: None,
-        encrypted: false,
-        host: String::new(),
-    };
+    let volume = CreateVolume { pool: pool.to_owned(), ..volume_request(name, size) };
     mds.create_volume(volume).await?;
     Ok(())
 }

@@ -27,8 +27,8 @@ use super::scratch::{self, Scratch};
 use super::unmounts::Unmounts;
 use super::world::{FILE_SYSTEM, Phase, Workloads, World};
 use super::{ADMIN, bucket, ending, full_pool, imports, snapshots};
+use crate::cluster::POOL;
 
-pub const POOL: &str = "default";
 pub const TIGHT_QUOTA: u64 = 250_000;
 const PROJECTS: usize = 4;
 const RETRY: Duration = Duration::from_millis(200);

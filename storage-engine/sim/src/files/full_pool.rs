@@ -11,8 +11,9 @@ use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::ADMIN;
-use super::admin::{Admin, POOL};
+use super::admin::Admin;
 use super::world::POOL_FULL;
+use crate::cluster::POOL;
 use crate::workload::make;
 
 const VOLUME: &str = "filler";

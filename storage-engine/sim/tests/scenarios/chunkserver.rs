@@ -20,7 +20,7 @@ use curve_chunkserver::BlockServer;
 use curve_client::{
     AttachOptions, BlockDevice, CreatePool, Session, Volume, VolumeBy, VolumeOptions,
 };
-use curve_sim::Stage;
+use curve_sim::{Stage, volume_request};
 use curve_testbed::network::Name;
 use curve_testbed::script;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey, CopysetId};
@@ -58,7 +58,7 @@ async fn overcommit(stage: &Stage) -> Result<()> {
 
 /// Creates `VOLUME` with one chunk, and opens it.
 async fn open_with(stage: &Stage, options: VolumeOptions) -> Result<Volume> {
-    stage.mds.create_volume(Stage::volume_request(VOLUME, CHUNK_SIZE)).await?;
+    stage.mds.create_volume(volume_request(VOLUME, CHUNK_SIZE)).await?;
     attach(stage, node("a"), options).await
 }
 

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use curve_api::proto::{Build, HeartbeatRequest, RestoreClusterRequest};
 use curve_client::pattern::fill;
 use curve_client::{BlockDevice, CreateVolume, MdsError};
-use curve_sim::{MDS, Scenario, Stage};
+use curve_sim::{MDS, Scenario, Stage, volume_request};
 use curve_testbed::script;
 use curve_wire::pki::Role;
 use tokio::time::{sleep, timeout};
@@ -103,7 +103,7 @@ fn mds_that_start_from_a_backup_of_their_disks_delete_nothing() {
         let images = Images::take(stage, &MDS);
         create_pool(stage, "later", 3).await?;
         let pool = "later".to_owned();
-        let request = CreateVolume { pool, ..Stage::volume_request("data", 4 << 20) };
+        let request = CreateVolume { pool, ..volume_request("data", 4 << 20) };
         script::until("the pool", async || stage.mds.create_volume(request.clone()).await).await;
         stage.attach("data").await?.write(0, fill(0, 4, 1)).await?;
         sleep(COPIED_WITHIN).await;

@@ -6,7 +6,7 @@ use curve_api::file::{FRAGMENTED, INLINE_LEN_MAX, query};
 use curve_api::proto::{CopyRange, PoolStatus, ReadFile, Slice};
 use curve_client::{BlockError, Files};
 use curve_fs::{FsError, MetadataClient, WriteMode};
-use curve_sim::{Scenario, Stage};
+use curve_sim::{Scenario, Stage, volume_request};
 use curve_testbed::script;
 use curve_types::Ino;
 use futures::future::try_join_all;
@@ -115,14 +115,14 @@ fn files_and_block_volumes_leave_each_other_their_space() {
         b.write_file(Ino::ROOT, "first", &vec![0; 12 << 20]).await?;
         let is_counted = |it: &PoolStatus| it.logical_capacity - it.provisioned_limit >= 12 * MIB;
         let capacity = wait_for_pool(stage, is_counted).await.logical_capacity;
-        stage.mds.create_volume(Stage::volume_request("db", (capacity / MIB - 24) * MIB)).await?;
+        stage.mds.create_volume(volume_request("db", (capacity / MIB - 24) * MIB)).await?;
         // The chunkservers and the mounts learn of the room that is left.
         sleep(Duration::from_secs(4)).await;
 
         let (ino, len) = fill(&a, Ino::ROOT, "large", libc::ENOSPC).await?;
         assert!((4 * MIB..=13 * MIB).contains(&len), "{len} bytes");
         assert_eq!(b.stat(ino).await?.size, len, "accepted data is lost");
-        let more = stage.mds.create_volume(Stage::volume_request("more", 20 * MIB)).await;
+        let more = stage.mds.create_volume(volume_request("more", 20 * MIB)).await;
         assert_refused(more, "data of file systems");
         Ok(())
     });

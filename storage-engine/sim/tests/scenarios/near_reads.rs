@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use curve_api::proto::VolumeClaims;
 use curve_client::pattern::fill;
 use curve_client::{AttachOptions, BlockDevice, BlockError, Volume, VolumeMetrics, VolumeOptions};
-use curve_sim::{Scenario, Stage};
+use curve_sim::{Scenario, Stage, volume_request};
 use curve_testbed::script;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
 use curve_wire::follower_read::LEASE;
@@ -69,7 +69,7 @@ impl Reader {
 
 /// Creates the volume, and the node `compute` in the zone of `cs-1`.
 async fn set_up(stage: &Stage) -> Result<()> {
-    stage.mds.create_volume(Stage::volume_request("data", CHUNKS * CHUNK_SIZE)).await?;
+    stage.mds.create_volume(volume_request("data", CHUNKS * CHUNK_SIZE)).await?;
     let node_zones = [("compute".into(), "zone-of-cs-1".into())].into();
     let replies = stage.mds.set_claims(&VolumeClaims { node_zones, ..Default::default() }).await;
     Ok(Result::<(), _>::from_iter(replies)?)

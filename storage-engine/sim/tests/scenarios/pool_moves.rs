@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use curve_api::proto;
 use curve_client::{CreateVolume, Volume};
-use curve_sim::{Scenario, Stage};
+use curve_sim::{Scenario, Stage, volume_request};
 use curve_testbed::script;
 
 use crate::steps::{
@@ -25,7 +25,7 @@ const SCENARIO: Scenario = Scenario {
 /// Creates the local pool, and attaches the encrypted volume `data` of the default pool.
 async fn set_up(stage: &Stage) -> Result<Volume> {
     create_pool(stage, LOCAL_POOL, 1).await?;
-    let request = CreateVolume { encrypted: true, ..Stage::volume_request("data", SIZE) };
+    let request = CreateVolume { encrypted: true, ..volume_request("data", SIZE) };
     stage.mds.create_volume(request).await?;
     stage.attach("data").await
 }

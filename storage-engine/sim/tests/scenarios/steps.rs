@@ -5,7 +5,7 @@ use std::fmt::{Debug, Display};
 use anyhow::{Context, Result, ensure};
 use curve_api::proto::{self, Comparison, CopysetScrub, DeviceStatus, EndedScrub, FailureDomain};
 use curve_client::{AttachOptions, CreatePool, CreateVolume, MdsError, Volume};
-use curve_sim::{CHUNKSERVERS, MDS, Stage};
+use curve_sim::{CHUNKSERVERS, MDS, Stage, volume_request};
 use curve_store::{Disk, SimDisk};
 use curve_testbed::network::Name;
 use curve_testbed::script;
@@ -79,13 +79,13 @@ pub async fn create_pool(stage: &Stage, name: &str, replicas: u32) -> Result<()>
 
 /// The request for a volume in [`LOCAL_POOL`].
 pub fn local_request(name: &str, size: u64, host: &str) -> CreateVolume {
-    let plain = Stage::volume_request(name, size);
+    let plain = volume_request(name, size);
     CreateVolume { pool: LOCAL_POOL.to_owned(), host: host.to_owned(), ..plain }
 }
 
 /// The request for a clone in the default pool.
 pub fn clone_request(name: &str, snapshot: &str) -> CreateVolume {
-    CreateVolume { source: Some(snapshot.into()), ..Stage::volume_request(name, 0) }
+    CreateVolume { source: Some(snapshot.into()), ..volume_request(name, 0) }
 }
 
 /// Creates `VOLUME@SNAPSHOT`.

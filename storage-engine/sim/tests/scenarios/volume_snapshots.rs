@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_client::{BlockDevice, CreateVolume, Volume, VolumeBy};
-use curve_sim::{CHUNKSERVERS, MDS, Scenario, Stage};
+use curve_sim::{CHUNKSERVERS, MDS, Scenario, Stage, volume_request};
 use curve_testbed::script;
 use curve_types::{CHUNK_SIZE, StripeUnit};
 use tokio::time::Instant;
@@ -45,7 +45,7 @@ const AFTER: &Contents =
     &[(SECTOR, 4), (OVERWRITTEN, 3), (OVERWRITTEN.end..OLD.end, 1), (DISCARDED, 0)];
 
 async fn snapshot_clone_and_roll_back(stage: &Stage, stripe_unit: StripeUnit) -> Result<()> {
-    let request = CreateVolume { stripe_unit, ..Stage::volume_request("data", 16 * MIB) };
+    let request = CreateVolume { stripe_unit, ..volume_request("data", 16 * MIB) };
     stage.mds.create_volume(request).await?;
     let data = stage.attach("data").await?;
     write(&data, &BEFORE[..2]).await?;
@@ -101,7 +101,7 @@ fn clone_and_rollback_restore_the_data_of_a_snapshot() {
 fn snapshots_and_clones_of_a_striped_volume_are_striped_alike() {
     Scenario::BLOCKS.run(async |stage| {
         let stripe_unit = StripeUnit::try_from(64 * KIB)?;
-        let request = CreateVolume { stripe_unit, ..Stage::volume_request("zeroed", 16 * MIB) };
+        let request = CreateVolume { stripe_unit, ..volume_request("zeroed", 16 * MIB) };
         stage.mds.create_volume(request).await?;
         let volume = stage.attach("zeroed").await?;
         write(&volume, &[(0..2 * MIB, 1)]).await?;

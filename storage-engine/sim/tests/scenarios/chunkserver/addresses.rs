@@ -6,7 +6,7 @@ use anyhow::ensure;
 use curve_client::{BlockDevice, MdsClient, Volume};
 use curve_diskserver::DiskServerOptions;
 use curve_mds::MdsOptions;
-use curve_sim::{MDS, Scenario, Stage};
+use curve_sim::{MDS, Scenario, volume_request};
 use curve_testbed::script;
 use futures::future::pending;
 use tokio::time::timeout;
@@ -74,7 +74,7 @@ fn a_cluster_with_ipv6_addresses_serves_a_volume() {
         }
 
         let mds = MdsClient::connect(&[endpoint], stage.mds.certificates().clone())?;
-        let create = async || mds.create_volume(Stage::volume_request(VOLUME, 4 * MIB)).await;
+        let create = async || mds.create_volume(volume_request(VOLUME, 4 * MIB)).await;
         script::until("a volume", create).await;
         let volume = Volume::open(mds.clone(), mds.attach(VOLUME, &node("a")).await?).await?;
         volume.write(0, filled(1, BLOCK)).await?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsErrorKind, Volume, VolumeOptions};
-use curve_sim::{Scenario, Stage};
+use curve_sim::{Scenario, Stage, volume_request};
 use curve_wire::chunk::{ChunkError, ChunkRange, Command, KIND_READ, Read, Writer};
 
 use super::{BLOCK, Chunk, MIB, VOLUME, attach, filled, node, principal_of};
@@ -74,7 +74,7 @@ async fn reopen(stage: &Stage, volume: &Volume) -> Result<Volume> {
 fn one_of_two_nodes_that_share_a_volume_is_fenced_alone() {
     Scenario::BLOCKS.run(async |stage| {
         let mds = &stage.mds;
-        mds.create_volume(Stage::volume_request(VOLUME, 32 * MIB)).await?;
+        mds.create_volume(volume_request(VOLUME, 32 * MIB)).await?;
         for name in ["a", "b"] {
             mds.publish_volume(VOLUME, name, false, true).await?;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_client::{BlockDevice, BlockError, Volume};
-use curve_sim::{Scenario, Stage};
+use curve_sim::{Scenario, Stage, volume_request};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, LimitsChange};
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -50,7 +50,7 @@ async fn change(stage: &Stage, volume: &Volume, limits: LimitsChange) -> Result<
 #[test]
 fn a_volume_keeps_to_its_limits_and_to_changed_ones_while_it_is_written() {
     Scenario::BLOCKS.run(async |stage| {
-        stage.mds.create_volume(Stage::volume_request(VOLUME, CHUNK_SIZE)).await?;
+        stage.mds.create_volume(volume_request(VOLUME, CHUNK_SIZE)).await?;
         stage.mds.set_volume_limits(VOLUME, write_iops(60)).await?;
         let volume = stage.attach(VOLUME).await?;
         let written = spawn_writers(&volume);
