@@ -1,9 +1,9 @@
 //! `cargo xtask test`: which stages run, and which of them run at the same time.
 //!
-//! The default run builds the programs first, then runs the cluster, playground and unit suites
-//! one after the other, while the unit tests compile and the lints and the simulator run at idle
-//! priority. Cluster and playgrounds do not overlap: together they saturate two processors, and their
-//! preallocated devices need too much disk.
+//! The default run builds the programs, and runs the cluster suite. The playground and unit suites
+//! follow together, because playgrounds often wait for timers. Meanwhile the unit tests compile, and
+//! the simulator and the lints run, at idle priority. The cluster and the playgrounds do not overlap,
+//! because together they need too much disk.
 
 mod conformance;
 mod long;
@@ -176,20 +176,18 @@ impl<'a> Run<'a> {
         });
         let e2e = e2e?;
         thread::scope(|scope| {
-            let suites = scope.spawn(|| {
-                let on_cluster =
-                    cluster.map_or(Ok(()), |cluster| self.end_to_end_and_remove(&cluster?, &e2e));
-                on_cluster.and(self.suite(&suites::PLAYGROUND, &e2e))
-            });
+            let on_cluster =
+                cluster.map(|cluster| scope.spawn(|| self.end_to_end_and_remove(&cluster?, &e2e)));
             let unit_tests = self.build_unit_tests(Priority::Idle);
             let idle = scope.spawn(|| {
                 self.simulate(Workload::Blocks);
                 self.simulate(Workload::Files);
                 self.check(Priority::Idle)
             });
-            let suites = join(suites);
+            let on_cluster = on_cluster.map_or(Ok(()), join);
+            let playground = scope.spawn(|| self.suite(&suites::PLAYGROUND, &e2e));
             let unit = unit_tests.and_then(|binaries| self.unit(&binaries));
-            suites.and(unit).and(join(idle))
+            on_cluster.and(join(playground)).and(unit).and(join(idle))
         })
     }
 
