@@ -11,7 +11,7 @@ use curve_e2e::mount::{Mount, fence_only_mount};
 use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::uncommitted::Uncommitted;
 use curve_e2e::wait;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, umount2};
 
 const NAME: &str = "models";
 /// Several times as long as a mount takes to attach.
@@ -26,7 +26,9 @@ fn a_successor_loses_nothing_that_a_live_predecessor_acknowledged() -> Result<()
     let mount = || Mount::with_options(&playground, NAME, directory.path.join("mount"), &options);
     let second = names_survive_an_immediate_remount(&playground, mount()?, mount)?;
     let third = buffered_data_survives_a_lazy_unmount(second, mount)?;
-    the_umount_command_waits_for_the_commit(&playground, third)?;
+    the_umount_command_waits_for_the_commit(&playground, &third)?;
+    ensure!(third.wait()?.success(), "the mount failed");
+    the_umount_command_waits_although_a_copy_stays_mounted(&playground, mount()?)?;
     playground.curve(&["fs", "check", NAME])?;
     a_mount_that_loses_names_exits_1(&playground, mount()?)?;
     the_umount_command_fails_if_the_mount_is_killed(&playground, mount()?)?;
@@ -91,7 +93,7 @@ fn buffered_data_survives_a_lazy_unmount(
     Ok(next)
 }
 
-fn the_umount_command_waits_for_the_commit(playground: &Playground, mount: Mount) -> Result<()> {
+fn the_umount_command_waits_for_the_commit(playground: &Playground, mount: &Mount) -> Result<()> {
     let Uncommitted { last, metaservers, .. } = Uncommitted::create(playground, &mount.at)?;
     drop(last);
     let at = mount.at.to_string_lossy().into_owned();
@@ -103,7 +105,21 @@ fn the_umount_command_waits_for_the_commit(playground: &Playground, mount: Mount
         umount.join().expect("no panic")?;
         ensure!(!has_returned, "it returned while the metaservers were stopped");
         Ok(())
-    })?;
+    })
+}
+
+fn the_umount_command_waits_although_a_copy_stays_mounted(
+    playground: &Playground,
+    mount: Mount,
+) -> Result<()> {
+    let copy = mount.at.with_file_name("copy");
+    fs::create_dir(&copy)?;
+    nix::mount::mount(Some(&mount.at), &copy, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+    let waited = the_umount_command_waits_for_the_commit(playground, &mount);
+    let listed = fs::read_dir(&copy).map(drop);
+    umount2(&copy, MntFlags::empty())?;
+    waited?;
+    listed.context("the copy ended with the original")?;
     ensure!(mount.wait()?.success(), "the mount failed");
     Ok(())
 }

@@ -5,6 +5,7 @@
 //! The kernel frees that name when the process dies, and the session is named after the socket, so
 //! a successor fences only dead predecessors. A connection receives one state byte at once, and
 //! `COMMITTED` later if the final write-back succeeds; it closes when the process has finished.
+//! A process that still serves commits its changes when it receives `COMMIT`, and answers likewise.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,17 +18,24 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
+use curve_fs::FileSystem;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::{Pid, geteuid};
 use thiserror::Error;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// The kernel still sends requests, as it does after a lazy unmount while files are open.
+/// The kernel still sends requests. An unmount leaves it so while files are open, or while a bind
+/// mount or another mount namespace has a copy of the mount.
 const SERVING: u8 = b'S';
 /// Unmounted; the process is committing its changes.
 const DRAINING: u8 = b'D';
 const COMMITTED: u8 = b'C';
+/// The only request.
+const COMMIT: u8 = b'?';
 
 /// Tells a process to stop waiting for an outage to end.
 pub const FORCE_SIGNAL: Signal = Signal::SIGUSR1;
@@ -100,10 +108,9 @@ impl MountPoint {
     /// Blocks until every unmounted predecessor has finished. Calls `on_wait` with the ID of each
     /// process that it waits for, and `on_silent` with that of each that does not answer.
     pub fn wait_for_predecessors(&self, on_wait: impl Fn(i32), on_silent: impl Fn(i32)) {
-        for process in self.processes() {
-            let pid = process.pid;
+        for mut process in self.processes() {
             if process.wait_if_draining(&on_wait) == State::Silent {
-                on_silent(pid);
+                on_silent(process.pid);
             }
         }
     }
@@ -152,7 +159,7 @@ impl Process {
         }
     }
 
-    fn wait_if_draining(mut self, on_wait: impl Fn(i32)) -> State {
+    fn wait_if_draining(&mut self, on_wait: impl Fn(i32)) -> State {
         let (pid, mut state) = (self.pid, [0]);
         let _ = self.stream.set_read_timeout(Some(ANSWER_TIMEOUT));
         match self.stream.read_exact(&mut state) {
@@ -168,50 +175,74 @@ impl Process {
         }
     }
 
-    /// After an unmount: waits for the process, and fails unless it confirms its final write-back or
-    /// still serves open files. Calls `on_wait` with the process ID if it has to wait.
+    /// Has a process that still serves commit its changes; true if it confirms that.
+    fn commit(&mut self) -> bool {
+        let mut answer = [0];
+        let _ = self.stream.set_read_timeout(None);
+        // A process that has just finished cannot be asked, but has sent its result.
+        let _ = self.stream.write_all(&[COMMIT]);
+        self.stream.read_exact(&mut answer).is_ok() && answer == [COMMITTED]
+    }
+
+    /// After an unmount: waits for the process, and fails unless it confirms that it has committed
+    /// its changes. Calls `on_wait` with the process ID if it has to wait.
     pub fn wait_committed(mut self, on_wait: impl Fn(i32)) -> Result<(), HandoverError> {
         let pid = self.pid;
         // The state byte on this connection may predate the unmount.
-        let again = Self::connect(self.address);
-        match again.map_or(State::Finished, |again| again.wait_if_draining(on_wait)) {
-            State::Serving => return Ok(()),
-            State::Silent => return Err(HandoverError::Silent { pid }),
-            State::Finished => {}
+        if let Some(mut again) = Self::connect(self.address) {
+            match again.wait_if_draining(&on_wait) {
+                State::Serving => {
+                    on_wait(pid);
+                    return again.commit().ok_or(HandoverError::Uncommitted { pid });
+                }
+                State::Silent => return Err(HandoverError::Silent { pid }),
+                State::Finished => {}
+            }
         }
         let mut received = Vec::new();
         let _ = self.stream.set_nonblocking(true);
         let _ = self.stream.read_to_end(&mut received);
-        if received.contains(&COMMITTED) { Ok(()) } else { Err(HandoverError::Uncommitted { pid }) }
+        received.contains(&COMMITTED).ok_or(HandoverError::Uncommitted { pid })
     }
 }
 
 impl Claim {
-    /// Answers connections until `work` is done.
-    pub async fn answer_during<T>(
+    /// Answers connections until `work` is done. `served` returns the file system as long as the
+    /// kernel sends requests for it.
+    pub async fn answer_during<'a, T>(
         &mut self,
         work: impl Future<Output = T>,
-        is_serving: impl Fn() -> bool,
+        served: impl Fn() -> Option<&'a FileSystem>,
     ) -> T {
         let mut work = pin!(work);
+        let mut commits = FuturesUnordered::new();
         loop {
             let accepted = tokio::select! {
                 done = &mut work => return done,
+                Some(_) = commits.next() => continue,
                 accepted = self.listener.accept() => accepted,
             };
-            match accepted.and_then(|(stream, _)| stream.into_std()) {
-                Ok(stream) => self.answer(stream, if is_serving() { SERVING } else { DRAINING }),
+            let Ok(stream) = accepted.and_then(|(stream, _)| stream.into_std()) else {
                 // Out of descriptors, most likely.
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            };
+            let served = served();
+            let watcher = self.answer(stream, if served.is_some() { SERVING } else { DRAINING });
+            if let (Some(file_system), Some(watcher)) = (served, watcher) {
+                commits
+                    .extend(watcher.try_clone().map(|peer| commit_on_request(peer, file_system)));
             }
         }
     }
 
-    fn answer(&mut self, mut stream: UnixStream, state: u8) {
-        if trusted_peer(&stream).is_some() && stream.write_all(&[state]).is_ok() {
-            self.watchers.truncate(WATCHERS_MAX - 1);
-            self.watchers.push_front(stream);
-        }
+    /// Returns the connection if it is kept.
+    fn answer(&mut self, mut stream: UnixStream, state: u8) -> Option<&UnixStream> {
+        trusted_peer(&stream)?;
+        stream.write_all(&[state]).ok()?;
+        self.watchers.truncate(WATCHERS_MAX - 1);
+        self.watchers.push_front(stream);
+        self.watchers.front()
     }
 
     /// Reports the result of the final write-back, and frees the slot.
@@ -223,6 +254,18 @@ impl Claim {
             for watcher in &mut self.watchers {
                 let _ = watcher.write_all(&[COMMITTED]);
             }
+        }
+    }
+}
+
+async fn commit_on_request(peer: UnixStream, file_system: &FileSystem) -> io::Result<()> {
+    let mut peer = tokio::net::UnixStream::from_std(peer)?;
+    peer.read_u8().await?;
+    match file_system.sync_all().await {
+        Ok(()) => peer.write_u8(COMMITTED).await,
+        Err(error) => {
+            tracing::error!(%error, "failed to commit the changes for an unmount");
+            peer.shutdown().await
         }
     }
 }

@@ -98,7 +98,7 @@ pub async fn run(
         }
         detached
     };
-    let detached = claim.answer_during(drain, || false).await;
+    let detached = claim.answer_during(drain, || None).await;
     claim.finish(detached.is_ok());
     served.and(detached.map_err(Into::into))
 }
@@ -119,7 +119,8 @@ async fn serve(
             error = file_system.ended() => Err(error.into()),
         }
     };
-    let outcome = claim.answer_during(ended, || session.is_connected()).await;
+    let served = || session.is_connected().then_some(file_system);
+    let outcome = claim.answer_during(ended, served).await;
     if session.was_aborted() {
         forced.cancel();
     }
@@ -129,7 +130,7 @@ async fn serve(
         return outcome;
     }
     let unmount = tokio::task::spawn_blocking(move || session.unmount());
-    claim.answer_during(unmount, || false).await??;
+    claim.answer_during(unmount, || None).await??;
     outcome
 }
 
