@@ -361,15 +361,14 @@ impl<'a> Faults<'a> {
         self.lose_messages((server, others), true, now, heal);
     }
 
-    /// Corrupts a block of the `rotten` device; returns false if it has no data. Bit rot skips
-    /// batches that no WAL mark covers yet, where it is indistinguishable from a torn write and
-    /// survival is not guaranteed.
+    /// Corrupts a block of the `rotten` device; returns false if it has no data. This skips
+    /// batches that no WAL mark covers yet, where recovery cannot tell corruption from a torn write.
     fn rot(&mut self, kind: &str) -> bool {
         let Some(disk) = self.devices.disk(&self.cluster.device(self.rotten)) else { return false };
         let mut data = disk.find_where(|block| block.starts_with(b"CURVEPAT"));
-        if kind == BIT_ROT {
-            let synced = Arc::new(disk.after_crash(|| false));
-            let Ok(unmarked) = unmarked_payloads(synced) else { return false };
+        for survives in [false, true] {
+            let left = Arc::new(disk.after_crash(|| survives));
+            let Ok(unmarked) = unmarked_payloads(left) else { return false };
             data.retain(|at| !unmarked.contains(at));
         }
         let Some(at) = data.choose(&mut self.rng) else { return false };

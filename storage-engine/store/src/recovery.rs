@@ -20,7 +20,7 @@ use crate::disk::Disk;
 use crate::log::{LogEntry, LogPosition};
 use crate::map::alloc::{Allocator, BlockOwner};
 use crate::map::chunk_map::{ChunkMap, Page, PageStore};
-use crate::space::data::{Examined, examine};
+use crate::space::data::hash_payload;
 use crate::wal::capture::{Capture, WalGroup};
 use crate::wal::format::{Batch, EntryForm, Found, FoundEntry, PayloadHashes, RawRecord, Record};
 use crate::wal::index::{Loc, LogIndex, RecoveredEntry, RelocatedEntries};
@@ -81,7 +81,6 @@ fn payloads_are_intact(
     batch: &Batch<'_>,
 ) -> Result<bool, StoreError> {
     let layout = &superblock.layout;
-    let mut expected = batch.payloads_hash;
     let mut hashes = PayloadHashes::default();
     for (_, _, record) in &batch.records {
         let Ok(Found::Entry(entry)) = record.decode() else { continue };
@@ -92,13 +91,12 @@ fn payloads_are_intact(
         if blocks.iter().any(|addr| u64::from(addr.block) >= layout.data_blocks) {
             return Ok(false);
         }
-        match examine(device, layout.data_offset, &blocks)? {
-            Examined::Torn => return Ok(false),
-            Examined::Unreadable => expected = None,
-            Examined::Read(hash) => hashes.push(hash),
-        }
+        let Some(hash) = hash_payload(device, layout.data_offset, &blocks)? else {
+            return Ok(false);
+        };
+        hashes.push(hash);
     }
-    Ok(expected.is_none_or(|expected| expected == hashes.combined()))
+    Ok(batch.payloads_hash.is_none_or(|expected| expected == hashes.combined()))
 }
 
 /// Device offsets of the payloads of the last batch, if no mark covers it. Recovery treats a

@@ -300,37 +300,33 @@ fn is_media_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::ENODATA | libc::EILSEQ))
 }
 
-/// What recovery finds in the blocks of a payload that may be torn.
-pub(crate) enum Examined {
-    /// A block does not match its checksum.
-    Torn,
-    /// A torn write is still readable, so this counts as written. A later read reports it as corrupt.
-    Unreadable,
-    /// The checksums match, and the bytes have this `content_hash`.
-    Read(u64),
-}
-
-/// Reads these blocks of the data area at `offset`. For recovery, before the `DataArea` exists.
-pub(crate) fn examine(
+/// The `content_hash` of a payload that may be torn, or `None` if a block does not match its
+/// checksum. For recovery, before the `DataArea` at `offset` exists.
+pub(crate) fn hash_payload(
     device: &Device,
     offset: u64,
     addrs: &[BlockAddr],
-) -> Result<Examined, StoreError> {
+) -> Result<Option<u64>, StoreError> {
     let mut buf = AlignedBuf::take(addrs.len() * BLOCK_SIZE as usize);
     let mut rest = &mut buf[..];
-    let mut is_readable = true;
     for run in addrs.chunk_by(|one, next| one.block + 1 == next.block) {
         let bytes;
         (bytes, rest) = rest.split_at_mut(run.len() * BLOCK_SIZE as usize);
         let offset = offset + u64::from(run[0].block) * BLOCK_SIZE;
         match device.disk().read_at(bytes, offset) {
-            Ok(()) if first_bad(run, bytes).is_some() => return Ok(Examined::Torn),
+            Ok(()) if first_bad(run, bytes).is_some() => return Ok(None),
             Ok(()) => {}
-            Err(error) if is_media_error(&error) => is_readable = false,
+            // The batch may have been acknowledged, and its other blocks may be stale.
+            Err(error) if is_media_error(&error) => {
+                return Err(StoreError::corrupt(format!(
+                    "the last WAL batch cannot be verified, because its data at offset {offset} is \
+                     unreadable: {error}"
+                )));
+            }
             Err(source) => return Err(device.fail(StoreError::io("read data", offset, source))),
         }
     }
-    Ok(if is_readable { Examined::Read(content_hash(&buf)) } else { Examined::Unreadable })
+    Ok(Some(content_hash(&buf)))
 }
 
 /// The first block whose bytes do not match its checksum.

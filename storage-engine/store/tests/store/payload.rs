@@ -182,10 +182,9 @@ fn a_torn_payload_of_the_last_batch_is_cut() {
     append(group, &entries[1]);
 }
 
-/// A torn write is readable, so an unreadable payload was complete. Truncating it as torn would
-/// also drop the other acknowledged entries of its batch.
+/// Discarding the batch could drop acknowledged entries, and accepting it could accept stale blocks.
 #[test]
-fn a_payload_of_the_last_batch_that_the_disk_cannot_read_is_damage() {
+fn a_device_is_corrupt_if_a_payload_of_its_last_batch_cannot_be_read() {
     let disk = sim(SIZE, 1 << 20);
     let (store, group) = start(&disk);
     let entries = [blocks_entry(0, 2), blocks_entry(1, 2)];
@@ -194,12 +193,8 @@ fn a_payload_of_the_last_batch_that_the_disk_cannot_read_is_damage() {
     let [at] = places(&disk, &entries[1].payload[BLOCK..])[..] else { panic!("one place") };
     assert!(unmarked_payloads(disk.clone()).expect("a log").contains(&at));
     disk.fail_reads_of(at);
-    let (store, found) = open(&disk);
-    let group = &found[0].group;
-    assert_eq!(group.log_state().last, Some(entries[1].position));
-    assert_eq!(group.find_damage(true).expect("read"), Some(entries[1].position));
-    assert!(store.failure().is_none());
-    assert!(unmarked_payloads(disk).expect("a log").is_empty());
+    let error = Store::open(disk, options()).map(drop).expect_err("it has opened");
+    assert!(matches!(&error, StoreError::Corrupt { what } if what.contains("verified")), "{error}");
 }
 
 #[test]
