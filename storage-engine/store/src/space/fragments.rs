@@ -23,7 +23,7 @@ const NOTED_MAX: usize = 16 << 10;
 pub(super) struct Noted {
     /// When its contents were last found changed.
     changed: Instant,
-    /// The sum of its checksums, which tells a write from a move.
+    /// The sum of its blocks' checksums and write stamps, which tells a write from a move.
     fingerprint: u32,
 }
 
@@ -52,8 +52,8 @@ impl Space {
         if breaks(blocks) <= blocks.len().max(BLOCKS_PER_BREAK) / BLOCKS_PER_BREAK {
             noted.remove(&key);
         } else if noted.len() < NOTED_MAX || noted.contains_key(&key) {
-            let checksums = blocks.iter().map(|(_, block)| block.addr.crc);
-            let fingerprint = checksums.fold(0, u32::wrapping_add);
+            let versions = blocks.iter().flat_map(|(_, block)| [block.addr.crc, block.written.0]);
+            let fingerprint = versions.fold(0, u32::wrapping_add);
             if noted.get(&key).is_none_or(|it| it.fingerprint != fingerprint) {
                 noted.insert(key, Noted { changed: Instant::now(), fingerprint });
             }
