@@ -99,7 +99,7 @@ impl Demand {
 struct Local {
     capacity: u64,
     used: u64,
-    /// The part of `used` that becomes free when the Raft snapshots being sent are complete.
+    /// The part of `used` that becomes free once Raft snapshots are sent and digests are computed.
     pinned: u64,
     /// The fill that the usage of the table space amounts to.
     tables: DeviceFill,
@@ -126,6 +126,16 @@ impl Local {
     fn fill_after(&self, growth: u64) -> DeviceFill {
         DeviceFill::of(self.capacity.max(1), self.used + growth).max(self.tables)
     }
+
+    fn needs_pinned_blocks(&self) -> bool {
+        self.pinned > 0 && self.used + self.pinned > DeviceFill::Room.limit(self.capacity)
+    }
+}
+
+/// Whether pinned blocks have taken half of the space that was left for writes. A view that can be
+/// given up must then go, before writes are refused because of it.
+pub(crate) fn needs_pinned_blocks(usage: &Usage) -> bool {
+    Local::of(usage).needs_pinned_blocks()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -309,6 +319,17 @@ mod tests {
         let copysets =
             [(CopysetId(1), CopysetSpace { fill, credit, ..CopysetSpace::default() })].into();
         Ledger { copysets, reported_at: Some(at), ..Ledger::default() }
+    }
+
+    #[test]
+    fn pinned_blocks_may_take_half_of_the_space_that_is_left() {
+        let limit = DeviceFill::Room.limit(CAPACITY);
+        let needs =
+            |unpinned, pinned| Local { pinned, ..local(unpinned + pinned) }.needs_pinned_blocks();
+        assert!(!needs(limit - 8 * BLOCK_SIZE, 4 * BLOCK_SIZE));
+        assert!(needs(limit - 8 * BLOCK_SIZE, 5 * BLOCK_SIZE));
+        assert!(!needs(CAPACITY, 0));
+        assert!(needs(CAPACITY, BLOCK_SIZE));
     }
 
     #[test]

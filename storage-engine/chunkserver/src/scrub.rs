@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use self::progress::{Findings, Progress, Step, Visit};
+use crate::admission::needs_pinned_blocks;
 use crate::digest::{Captured, PendingDigest};
 use crate::metrics::Metrics;
 use crate::repair::{FoundBy, Outcome, Repairer, blocking};
@@ -252,6 +253,10 @@ impl Scrubber {
         let mut digest = isolated(move || ContentDigest::begin(owned)).await??;
         // Learners have no order, and a restart may replay the command of a scrub that has ended.
         while self.scrubs.with(|it| it.is_ordered(id, scrub)) && !replica.digest.is_pending() {
+            if needs_pinned_blocks(&self.store.usage()) {
+                let what = "writes need the blocks that the digest has pinned".to_owned();
+                return Err(StoreError::NoSpace { what }.into());
+            }
             let began = Instant::now();
             let step;
             (step, digest) = isolated(move || (digest.step(), digest)).await?;

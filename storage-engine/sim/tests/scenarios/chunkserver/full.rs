@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use curve_api::proto::Comparison;
 use curve_client::{BlockDevice, BlockError, Volume, VolumeOptions};
 use curve_diskserver::DiskServer;
 use curve_sim::Scenario;
@@ -17,6 +18,7 @@ use super::{
     BLOCK, Chunk, Chunkservers, MIB, NAMES, VOLUME, copyset_of, filled, open_with, overcommit,
 };
 use crate::probes::{MDS_ONLY, propose};
+use crate::steps::{compare_replicas, scrub};
 
 const DEVICE_SIZE: u64 = 64 * MIB;
 const SMALL_DEVICES: Scenario = Scenario {
@@ -98,6 +100,28 @@ fn full_devices_take_overwrites_of_unshared_blocks_without_end() {
             ensure!(servers.server(name).store().failure().is_none());
         }
         Ok(())
+    });
+}
+
+#[test]
+fn a_scrub_of_full_devices_refuses_no_overwrite() {
+    SMALL_DEVICES.run(async |stage| {
+        let servers = Chunkservers::start(stage).await?;
+        let (volume, written) = fill(&servers).await?;
+        let overwrite = async {
+            for offset in written.iter().cycle() {
+                volume.write(*offset, filled(2, LEN / 4)).await?;
+                sleep(Duration::from_millis(50)).await;
+            }
+            Ok(Vec::new())
+        };
+        let results = tokio::select! {
+            biased;
+            failed = overwrite => failed,
+            results = scrub(stage, VOLUME) => results,
+        }?;
+        ensure!(!results.iter().any(|it| it.comparison() == Comparison::Differ), "{results:?}");
+        compare_replicas(stage, VOLUME).await
     });
 }
 
