@@ -96,31 +96,34 @@ pub fn finding_messages(view: ClusterView<'_>) -> Vec<String> {
         state.copysets.get(id).is_none_or(|copyset| state.pools[&copyset.pool].stores_volumes())
     });
     let lost = Vec::from_iter(lost_message(view, &blocks));
-    [lost, block_messages(&blocks), metadata_messages(state, &metadata)].concat()
+    [lost, block_messages(state, &blocks), metadata_messages(state, &metadata)].concat()
+}
+
+/// The copysets whose replicas differ, and the server that disagrees with the majority in all of
+/// them. A replaced server copies from the others, so it is named only if it is the sole suspect.
+fn differences(
+    state: &State,
+    scrubs: &[(CopysetId, &EndedScrub)],
+) -> (Vec<String>, Option<String>) {
+    let differing = scrubs.iter().filter(|(_, last)| last.comparison() == Comparison::Differ);
+    let (ids, minorities): (_, BTreeSet<_>) =
+        differing.map(|(id, last)| (id.to_string(), last.minority())).unzip();
+    let sole = minorities.first().filter(|only| minorities.len() == 1 && only.len() == 1);
+    (ids, sole.map(|sole| names(state, sole.clone())))
+}
+
+fn names(state: &State, devices: Vec<DeviceId>) -> String {
+    let name = |id| state.devices.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
+    Vec::from_iter(devices.into_iter().map(name).collect::<BTreeSet<_>>()).join(", ")
 }
 
 fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
-    let (mut differing, mut suspects, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
-    let mut all_have_majority = true;
-    for (id, last) in scrubs {
-        if last.comparison() == Comparison::Differ {
-            differing.push(id.to_string());
-            all_have_majority &= !last.minority().is_empty();
-            suspects.extend(last.minority());
-        }
-        let replicas = last.replicas.iter().filter(|(_, found)| found.unrepaired > 0);
-        unreadable.extend(replicas.map(|(device, _)| *device));
-    }
-    let names = |devices: Vec<DeviceId>| {
-        let name = |id| state.devices.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
-        Vec::from_iter(devices.into_iter().map(name).collect::<BTreeSet<_>>()).join(", ")
-    };
     let mut messages = Vec::new();
+    let (differing, suspect) = differences(state, scrubs);
     if !differing.is_empty() {
-        // A replaced server copies from the others, so it is named only if it is the sole suspect.
-        let suspects = match all_have_majority && suspects.iter().all(|it| *it == suspects[0]) {
-            true => format!("{} disagrees with the majority", names(suspects)),
-            false => "no single metaserver is at fault".to_owned(),
+        let suspects = match suspect {
+            Some(name) => format!("{name} disagrees with the majority"),
+            None => "no single metaserver is at fault".to_owned(),
         };
         messages.push(format!(
             "replicas of {} metadata copysets ({}) have different records, and {suspects}: see \
@@ -129,10 +132,13 @@ fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<
             differing.join(", ")
         ));
     }
+    let replicas = scrubs.iter().flat_map(|(_, last)| &last.replicas);
+    let unreadable = replicas.filter(|(_, found)| found.unrepaired > 0);
+    let unreadable = Vec::from_iter(unreadable.map(|(device, _)| *device));
     if !unreadable.is_empty() {
         messages.push(format!(
             "scrub found unreadable records on {}: replace the disk, then run `curve scrub start`",
-            names(unreadable)
+            names(state, unreadable)
         ));
     }
     messages
@@ -186,22 +192,23 @@ fn lost_message(view: ClusterView<'_>, scrubs: &[(CopysetId, &EndedScrub)]) -> O
     })
 }
 
-fn block_messages(scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
-    let last = || scrubs.iter();
+fn block_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
     let mut messages = Vec::new();
-    let differ: Vec<_> = last()
-        .filter(|(_, last)| last.comparison() == Comparison::Differ)
-        .map(|(id, _)| id.to_string())
-        .collect();
-    if !differ.is_empty() {
+    let (differing, suspect) = differences(state, scrubs);
+    if !differing.is_empty() {
+        let advice = match suspect {
+            Some(name) => format!("{name} disagrees with the majority: replace its disk and scrub"),
+            None => {
+                "no single chunkserver is at fault: see `curve scrub status -o json`".to_owned()
+            }
+        };
         messages.push(format!(
-            "replicas of {} copysets ({}) have valid checksums but different data, and were not \
-             repaired: see `curve scrub status -o json`; this is a bug, please report it",
-            differ.len(),
-            differ.join(", ")
+            "replicas of {} copysets ({}) have valid checksums but different data, and {advice}",
+            differing.len(),
+            differing.join(", ")
         ));
     }
-    let unrepaired: u64 = last().map(|(_, last)| last.total(|found| found.unrepaired)).sum();
+    let unrepaired: u64 = scrubs.iter().map(|(_, last)| last.total(|found| found.unrepaired)).sum();
     if unrepaired > 0 {
         messages.push(format!(
             "scrub found {unrepaired} corrupt blocks whose repair timed out: retry with `curve \

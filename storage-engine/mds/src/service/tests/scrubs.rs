@@ -79,6 +79,7 @@ fn a_scrub_says_what_it_repaired_and_which_replica_differs() {
         }
         let messages = status(&mut admin).await.messages;
         assert!(messages[0].contains("have valid checksums but different data"), "{messages:?}");
+        assert!(messages[0].contains("cs-1 disagrees with the majority: replace"), "{messages:?}");
         // The findings survive a leader change.
         mds.fail_over().await;
         assert_eq!(ended(&scrubs(&mut admin, None).await.expect("scrubs")), ended(&second));
