@@ -112,7 +112,7 @@ mod tests {
     use curve_api::proto::{DirectoryEntry, FileAttributes, ListDirectory};
 
     use super::super::Cache;
-    use super::super::tests::{cache, insert_reply, renew};
+    use super::super::tests::{cache, insert_reply};
     use super::*;
 
     /// A tenth more than the default budget holds.
@@ -124,7 +124,6 @@ mod tests {
         let mut hits = 0;
         for ino in (1..=FILES / per_directory).map(|n| n << 20) {
             for cookie in (0..per_directory).step_by(ENTRIES_MAX) {
-                renew(cache, &[]);
                 let args = ListDirectory {
                     ino,
                     cookie,

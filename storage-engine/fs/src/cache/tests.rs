@@ -8,7 +8,7 @@ use super::*;
 const FILE: Ino = Ino(5);
 const DIRECTORY: Ino = Ino(6);
 
-/// A cache with a lease of one second.
+/// A cache with a lease that outlasts the test.
 pub fn cache() -> Arc<Cache> {
     let cache = Arc::new(Cache::new(0, 0, Arc::default(), Arc::default()));
     assert_eq!(cache.lease(), None, "the lease is not granted yet");
@@ -16,10 +16,11 @@ pub fn cache() -> Arc<Cache> {
     cache
 }
 
-/// Returns the recalled delegations.
+/// Returns the recalled delegations. The cache reads the real clock, so the renewal is dated a day
+/// ahead, and the lease cannot expire while a busy machine delays the test.
 pub fn renew(cache: &Cache, invalidations: &[Invalidation]) -> Vec<Ino> {
     let reply = Renewal { invalidations: Some(invalidations.to_vec()), accepts_inline: false };
-    cache.on_renewed(&cache.renewal(), now(), reply)
+    cache.on_renewed(&cache.renewal(), now() + Duration::from_hours(24), reply)
 }
 
 /// Caches the reply to a query at a log index.

@@ -267,8 +267,6 @@ fn removed_names_do_not_hide_subdirectories_from_a_batch() {
     insert_listing(&cache, DIRECTORY.0, (200..264).map(subdirectory));
     let removed = (0..100_000).map(|number| (Bytes::from(format!("gone-{number}")), None));
     cache.state().entry(DIRECTORY).names.extend(removed);
-    // On a busy machine, the lease may have expired meanwhile.
-    renew(&cache, &[]);
     assert_eq!(cache.delegations_to_remove(DIRECTORY, b"200").len(), 64);
 }
 
