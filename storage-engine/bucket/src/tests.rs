@@ -115,6 +115,8 @@ async fn corrupt_or_misplaced_objects_are_never_returned() {
     assert!(other.get(7, 0, len, None).await.is_err(), "it is another file system's");
 }
 
+/// Use it with a paused clock, which stands still during blocking IO. Otherwise a slow disk makes
+/// the cache's reads and flushes time out.
 fn cache(directory: &TempDir, bytes_max: u64) -> Arc<DiskCache> {
     let directory = directory.path().join("cache");
     let options = DiskCacheOptions { directory, bytes_max, bytes_per_second: 0 };
@@ -123,7 +125,7 @@ fn cache(directory: &TempDir, bytes_max: u64) -> Arc<DiskCache> {
     Arc::new(cache)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cached_ranges_need_no_server() {
     let (store, directory) = (Arc::default(), TempDir::new().expect("directory"));
     let (bucket, data) = (bucket(&store, "a/1"), data());
@@ -158,7 +160,7 @@ async fn cached_ranges_need_no_server() {
 }
 
 /// A power loss can leave such a hole, because the cache does not sync its files.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_hole_that_the_crc_misses_is_not_served_from_the_cache() {
     let (store, directory) = (Arc::default(), TempDir::new().expect("directory"));
     let (bucket, cache) = (bucket(&store, "a/1"), cache(&directory, u64::MAX));
@@ -179,7 +181,7 @@ async fn a_hole_that_the_crc_misses_is_not_served_from_the_cache() {
     assert!(get().await == data, "the hole was served");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_least_recently_used_objects_are_evicted() {
     let (store, directory) = (Arc::default(), TempDir::new().expect("directory"));
     let (bucket, data) = (bucket(&store, "a/1"), data());
@@ -191,7 +193,7 @@ async fn the_least_recently_used_objects_are_evicted() {
         assert!(get(block).await);
         limited.flush().await;
         // A reopened cache orders by file times, whose granularity is the kernel's tick.
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        std::thread::sleep(Duration::from_millis(20));
     }
     bucket.delete_all().await.expect("delete");
     assert_eq!((get(1).await, get(2).await, get(3).await), (true, false, true));

@@ -59,7 +59,7 @@ async fn run_with_faults(bucket: &Bucket, calls: Range<usize>, kind: ErrorKind) 
     count
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_failing_system_call_of_the_cache_fails_a_read_or_leaks_space() {
     let bucket = filled_bucket().await;
     let count = run_with_faults(&bucket, 0..0, ErrorKind::Other).await;
@@ -70,7 +70,7 @@ async fn no_failing_system_call_of_the_cache_fails_a_read_or_leaks_space() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_evicts_the_oldest_file_and_keeps_serving_the_others() {
     let (bucket, directory) = (filled_bucket().await, TempDir::new().expect("directory"));
     let cache = cache(&directory, u64::MAX);
@@ -87,7 +87,7 @@ async fn a_full_disk_evicts_the_oldest_file_and_keeps_serving_the_others() {
     assert!(bucket.get(0, 0, 1, Some(&cache)).await.is_err(), "nothing was evicted");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_that_was_cut_short_is_a_miss() {
     let (bucket, directory) = (filled_bucket().await, TempDir::new().expect("directory"));
     let cache = cache(&directory, u64::MAX);
