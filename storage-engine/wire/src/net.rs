@@ -278,8 +278,11 @@ mod tests {
     #[tokio::test]
     async fn a_peer_that_falls_silent_before_it_acknowledges_is_noticed() {
         let (mut near, _far) = silenced(b"before").await;
-        near.write_all(b"after").await.expect("send");
-        times_out(&mut near).await;
+        match near.write_all(b"after").await {
+            Ok(()) => times_out(&mut near).await,
+            // The test was delayed for so long that the keepalives have noticed the silence.
+            Err(error) => assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{error}"),
+        }
     }
 
     #[tokio::test]

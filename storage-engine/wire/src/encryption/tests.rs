@@ -70,11 +70,23 @@ impl Rig {
     }
 }
 
+/// Keeps a paused clock from skipping ahead while `work` waits for a socket. Tokio does not skip
+/// while a blocking task runs.
+async fn in_no_time<T>(work: impl Future<Output = T>) -> T {
+    let (done, waiting) = tokio::sync::oneshot::channel();
+    let blocking = tokio::task::spawn_blocking(move || waiting.blocking_recv());
+    let output = work.await;
+    done.send(()).expect("the task waits");
+    blocking.await.expect("no panic").expect("it was sent");
+    output
+}
+
 #[tokio::test]
 async fn a_plain_connection_is_retired_but_answers_until_its_successor_is_there() {
     let rig = Rig::start(EncryptionMode::Disabled).await;
     let client = rig.client(EncryptionMode::Disabled);
     let plain = rig.connect(&client).await;
+    tokio::time::pause();
     client.set_mode(EncryptionMode::Enabling.into());
     plain.retired().await;
     assert!(plain.is_closed());
@@ -82,12 +94,12 @@ async fn a_plain_connection_is_retired_but_answers_until_its_successor_is_there(
     for is_held in [false, true] {
         plain.hold(is_held);
         for _ in 0..4 {
-            plain.call(1, 2, Bytes::new(), Bytes::new()).await.expect("it still answers");
-            tokio::time::pause();
+            let call = plain.call(1, 2, Bytes::new(), Bytes::new());
+            in_no_time(call).await.expect("it still answers");
             tokio::time::sleep(Duration::from_secs(if is_held { 60 } else { 2 })).await;
-            tokio::time::resume();
         }
     }
+    tokio::time::resume();
     assert!(!plain.is_lost());
     let encrypted = rig.connect(&client).await;
     assert_eq!(rig.server.report().plain_connections, 1);
