@@ -56,6 +56,13 @@ fn run(program: &str, args: &[&str]) -> Result<String, String> {
     }
 }
 
+/// Also removes the mount point, and with it the copies of the mount in the namespaces of other
+/// tests, which would keep the file system alive.
+fn unmount(at: &Path) {
+    run("umount", &[at.to_str().expect("path")]).expect("umount");
+    std::fs::remove_dir(at).expect("rmdir");
+}
+
 #[test]
 fn a_file_system_lives_on_the_device_and_checks_clean() {
     let mut attached = attach(128 * MIB, "fs");
@@ -71,13 +78,14 @@ fn a_file_system_lives_on_the_device_and_checks_clean() {
     std::fs::remove_file(at.join("b")).expect("remove");
     assert!(matches!(attached.front.detach(), Err(DeviceError::Busy { .. })), "it is mounted");
     run("fstrim", &[at_text]).expect("fstrim");
-    run("umount", &[at_text]).expect("umount");
+    unmount(&at);
     assert!(attached.device.discarded.load(Ordering::SeqCst) > 0, "trim reaches the device");
     assert!(attached.device.flushes.load(Ordering::SeqCst) > 0, "flush reaches the device");
     run("fsck.ext4", &["-fn", &node]).expect("fsck");
+    std::fs::create_dir(&at).expect("mkdir");
     run("mount", &["-o", "ro", &node, at_text]).expect("mount again");
     assert!(std::fs::read(at.join("a")).expect("read") == bytes);
-    run("umount", &[at_text]).expect("umount");
+    unmount(&at);
     attached.front.detach().expect("detach");
     assert!(attached.front.device.backing_name().is_none());
 }
