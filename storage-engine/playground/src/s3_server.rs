@@ -370,7 +370,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_misconfiguration_has_its_own_error_code() {
-        let dir = TempDir::new().expect("directory");
+        // In memory, because syncs of a busy disk can outlast the timeouts of the check.
+        let dir = TempDir::new_in("/dev/shm").expect("directory");
         let good = serve(&dir).await;
         Bucket::check(&good.at(""), "one").await.expect("usable");
         let wrong = |change: fn(&mut BucketConfig)| {
