@@ -67,7 +67,7 @@ fn survives(test: &str, calls: &str, error: &str, when: &str) -> io::Result<bool
     let dir = tempfile::tempdir()?;
     let (records, trace) = (dir.path().join("records"), dir.path().join("trace"));
     let status = Command::new("strace")
-        .args(["-f", "-e", &format!("trace={calls}")])
+        .args(["-f", "--seccomp-bpf", "-e", &format!("trace={calls}")])
         .args(["-e", &format!("inject={calls}:error={error}:when={when}"), "-o"])
         .args([&trace, &std::env::current_exe()?])
         .args(["--include-ignored", "--exact", &format!("table::tests::faults::{test}")])
