@@ -1,23 +1,27 @@
 //! The CEL rules of the CRDs, evaluated as the API server does: what is accepted, what is refused
 //! and with which words.
 
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
 use curve_operator::crd;
 use kube_cel::Validator;
 use serde_json::{Value, json};
 
-fn schema(kind: &str) -> Value {
-    let (_, definition) = crd::definitions()
-        .into_iter()
-        .find(|(_, definition)| definition.spec.names.kind == kind)
-        .expect("a CRD of that kind");
-    let schema = definition.spec.versions[0].schema.as_ref().expect("a schema");
-    serde_json::to_value(schema.open_api_v3_schema.as_ref().expect("a schema")).expect("JSON")
-}
+/// By kind. Generating them takes far longer than evaluating their rules.
+static SCHEMAS: LazyLock<HashMap<String, Value>> = LazyLock::new(|| {
+    let mut schemas = HashMap::new();
+    for (_, definition) in crd::definitions() {
+        let schema = definition.spec.versions[0].schema.as_ref().expect("a schema");
+        let schema = json!(schema.open_api_v3_schema.as_ref().expect("a schema"));
+        schemas.insert(definition.spec.names.kind, without_type_tests(&schema));
+    }
+    schemas
+});
 
-/// Messages of all rules that refuse `new`, as an update of `old` if given.
-fn refusals(kind: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
-    // kube-cel has no `type()`. An int-or-string is a string if it equals its own text.
-    let mut schema = schema(kind).to_string();
+/// kube-cel has no `type()`. An int-or-string is a string if it equals its own text.
+fn without_type_tests(schema: &Value) -> Value {
+    let mut schema = schema.to_string();
     while let Some((before, rest)) = schema.split_once("type(") {
         let (field, rest) = rest.split_once(") == ").expect("a type test");
         let (test, rest) = match rest.strip_prefix("int") {
@@ -26,8 +30,12 @@ fn refusals(kind: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
         };
         schema = format!("{before}string({field}) {test} {field}{rest}");
     }
-    let schema = serde_json::from_str(&schema).expect("JSON");
-    match Validator::new().validate(&schema, new, old) {
+    schema.parse().expect("JSON")
+}
+
+/// Messages of all rules that refuse `new`, as an update of `old` if given.
+fn refusals(kind: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
+    match Validator::new().validate(&SCHEMAS[kind], new, old) {
         Ok(()) => Vec::new(),
         Err(errors) => errors.iter().map(|error| error.message.clone()).collect(),
     }
@@ -199,7 +207,7 @@ fn a_pool_needs_a_majority_after_one_loss_and_changes_nothing_but_its_overcommit
 
 #[test]
 fn the_range_of_an_overcommit_is_in_the_schema() {
-    let schema = schema("CurvePool");
+    let schema = &SCHEMAS["CurvePool"];
     let field = &schema["properties"]["spec"]["properties"]["overcommitPercent"];
     let found = (&field["default"], &field["minimum"], &field["maximum"]);
     let [default, minimum, maximum] = [json!(100), json!(100.0), json!(2000.0)];
@@ -245,7 +253,7 @@ fn a_cache_has_a_least_size_and_may_change_with_the_mount_options() {
 
 #[test]
 fn the_mount_options_of_a_file_system_are_in_the_schema() {
-    let schema = schema("CurveFileSystem");
+    let schema = &SCHEMAS["CurveFileSystem"];
     let options = &schema["properties"]["spec"]["properties"]["mountOptions"];
     let pattern = options["items"]["pattern"].as_str().expect("a pattern");
     assert!(pattern.contains("|noatime|") && pattern.contains("|actimeo="), "{pattern}");
