@@ -170,7 +170,7 @@ impl ApiServer {
     async fn answer(&self, request: Request<Body>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let body = body.collect().await.expect("a body").to_bytes();
-        let body: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
+        let body: Value = str::from_utf8(&body).expect("UTF-8").parse().unwrap_or(Value::Null);
         let path = parts.uri.path().to_owned();
         if parts.method != Method::GET {
             self.writes.lock().push(format!("{} {path}", parts.method));
@@ -232,7 +232,9 @@ impl ApiServer {
             },
             _ => (StatusCode::METHOD_NOT_ALLOWED, failure(405)),
         };
-        let bytes = serde_json::to_vec(&answer).expect("JSON");
+        // `Display` is compiled in serde_json. Its generic functions would be compiled in this
+        // crate, which is not optimized in tests.
+        let bytes = format!("{answer}").into_bytes();
         self.traffic.lock().bytes += bytes.len();
         Response::builder().status(status).body(Body::from(bytes)).expect("a response")
     }
@@ -301,9 +303,10 @@ fn list(objects: &BTreeMap<String, Value>, path: &str, query: &str, version: usi
     let items = objects.iter().filter(|(key, object)| {
         (is_inside(key, path) || in_any_namespace(key) == Some(true)) && matches(object)
     });
-    let items: Vec<&Value> = items.map(|(_, object)| object).collect();
     let metadata = json!({"resourceVersion": version.to_string()});
-    json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items})
+    let mut list = json!({"apiVersion": "v1", "kind": "List", "metadata": metadata});
+    list["items"] = items.map(|(_, object)| object.clone()).collect();
+    list
 }
 
 fn failure(code: u16) -> Value {
