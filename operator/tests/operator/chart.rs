@@ -64,10 +64,14 @@ fn render_with_snapshots(values: &[&str]) -> Rendered {
 }
 
 fn render_for(cluster: &[&str], values: &[&str]) -> Rendered {
-    let mut args = vec!["--include-crds"];
-    args.extend(cluster);
+    let mut args = cluster.to_vec();
     args.extend(values.iter().flat_map(|value| ["--set", value]));
     release("template", &chart(), &args, "").map(|text| parse(&text))
+}
+
+/// The default objects and the CRDs, which are five times as large and depend on no value.
+fn render_with_crds() -> Vec<Value> {
+    parse(&release("template", &chart(), &["--include-crds"], "").expect("renders"))
 }
 
 /// The rendered objects with a values file of this content.
@@ -104,8 +108,7 @@ fn the_chart_passes_lint() {
 
 #[test]
 fn every_component_is_there() {
-    let objects = render(&[]);
-    let objects = objects.expect("renders");
+    let objects = render_with_crds();
     for (kind, name) in [
         ("CustomResourceDefinition", "curveclusters.curve.io"),
         ("CustomResourceDefinition", "curvefilesystems.curve.io"),
@@ -358,7 +361,7 @@ fn the_sidecars_have_the_permissions_that_upstream_gives_them() {
 /// The policy ignores its own errors, so a wrong name in it would go unnoticed.
 #[test]
 fn the_policy_for_storage_in_use_is_bound_and_reads_a_field_of_the_crd() {
-    let objects = render(&[]).expect("renders");
+    let objects = render_with_crds();
     let name = "curve-storage-in-use";
     let binding = &find(&objects, "ValidatingAdmissionPolicyBinding", name)["spec"];
     assert_eq!(binding["policyName"], name);
