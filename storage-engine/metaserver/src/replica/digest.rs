@@ -152,12 +152,12 @@ mod tests {
     use std::io;
 
     use super::*;
-    use crate::table::tests::{COPYSET, open, write};
+    use crate::table::tests::{COPYSET, open_idle, write};
 
     #[tokio::test]
     async fn a_corrupt_file_marks_its_table_and_needs_another_digest() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let tables = open(dir.path())?;
+        let tables = open_idle(dir.path())?;
         let table = tables.open_table(COPYSET)?;
         for index in 1..=20 {
             write(&table, index, curve_types::VolumeId::default(), "file")?;
@@ -183,7 +183,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_scan_is_dropped_if_it_is_paused_or_the_disk_fills_up() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let tables = open(dir.path())?;
+        let tables = open_idle(dir.path())?;
         let table = tables.open_table(COPYSET)?;
         let order = |walk| Some(ScrubOrder { number: 5, walk, ..Default::default() });
         let mut slot = DigestSlot::default();
