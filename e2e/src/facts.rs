@@ -30,10 +30,9 @@ impl Facts {
         self.0.contains(fact)
     }
 
-    /// Keeps the facts that begin with `prefix`.
-    pub fn only(mut self, prefix: &str) -> Self {
-        self.0.retain(|fact| fact.starts_with(prefix));
-        self
+    /// The facts that begin with `prefix`.
+    pub fn only(&self, prefix: &str) -> Self {
+        Self(self.0.iter().filter(|fact| fact.starts_with(prefix)).cloned().collect())
     }
 
     /// Drops the facts that contain `words`.

@@ -15,9 +15,10 @@ mod record;
 mod unmigrated;
 
 use std::path::Path;
+use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use curve_api::feature_level::SUPPORTED;
+use curve_api::feature_level::{FLOOR, SUPPORTED};
 use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
@@ -92,28 +93,57 @@ fn state_file_restores_the_mds(release: Release) -> Result<()> {
     let fixtures = release.fixtures(&Paths::from_env()?);
     let directory = Directory::create(&format!("released-state-{}", release.version))?;
     fixture::unpack(&fixtures.join(fixture::ARCHIVE), &directory)?;
-    level_2::restore_mds(&directory, Facts::read(&fixtures.join("contents.txt"))?)
+    level_2::restore_mds(&directory, &Facts::read(&fixtures.join("contents.txt"))?)
 }
 
-/// `level` is the feature level at which the data was written. It is read at that level or the floor,
-/// and again at the highest level.
+/// `level` is the feature level at which the data was written. At that level or the floor, the copies
+/// in buckets are restored and a sample of the cluster is read. At the highest level, all of it is read.
 fn data_is_intact(name: &str, fixtures: &Path, level: u32) -> Result<()> {
     let directory = Directory::create(&format!("released-{name}"))?;
     let expected = Facts::read(&fixtures.join("contents.txt"))?;
     let playground = fixture::open(fixtures, &directory, level)?;
-    contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
-    let scrub = playground.curve(&["scrub", "start", "--volume", "plain", "--wait"])?;
-    println!("{scrub}");
+    playground.curve(&["feature-level", "hold"])?;
     playground.stop()?;
 
+    // The scrub takes two seconds per copyset, and the fixture's dead sessions block a raise for the
+    // first 30 seconds of an MDS leader. Both waits overlap with the reads.
     let playground = Playground::start(&directory, &[])?;
+    let mut found = Facts::default();
+    thread::scope(|scope| {
+        let scrub =
+            scope.spawn(|| playground.curve(&["scrub", "start", "--volume", "plain", "--wait"]));
+        compare_sample(&playground, &directory, &expected, level)?;
+        contents::describe_copies(&playground, &directory, &mut found, level)?;
+        println!("{}", scrub.join().expect("no panic")?);
+        anyhow::Ok(())
+    })?;
+    ensure!(playground.status()?["features"]["level"] == level.max(FLOOR), "the hold is lost");
+    playground.curve(&["feature-level", "release"])?;
     wait_for_highest_level(&playground)?;
     playground.kill_all()?;
+
     let playground = Playground::start(&directory, &[])?;
-    contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
+    contents::describe_cluster(&playground, &directory, &mut found, level)?;
+    found.ensure_equal(&expected)?;
     contents::make_room_for_files(&playground)?;
     takes_new_writes(&playground, &directory, level)?;
     playground.stop()
+}
+
+/// Reads a few volumes and file systems. Reading `archive` could refill its shared cache.
+fn compare_sample(
+    playground: &Playground,
+    directory: &Directory,
+    expected: &Facts,
+    level: u32,
+) -> Result<()> {
+    let volumes = ["plain@one", "striped-clone"];
+    contents::compare(playground, directory, expected, &volumes, &["shared"])?;
+    if level >= 2 {
+        let file_systems = ["sealed@one", "sealed-pool"];
+        contents::compare(playground, directory, expected, &["secret", "near"], &file_systems)?;
+    }
+    Ok(())
 }
 
 fn wait_for_highest_level(playground: &Playground) -> Result<()> {

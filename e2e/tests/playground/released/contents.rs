@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, run};
@@ -35,9 +35,13 @@ pub fn ask(playground: &Playground, line: &str) -> Result<Value> {
     Ok(serde_json::from_str(&playground.curve(&words(&format!("{line} -o json")))?)?)
 }
 
-/// `level` is the feature level at which the fixture was written.
-pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> Result<Facts> {
-    let mut facts = Facts::default();
+/// Adds the settings, volumes and files. `level` is the feature level at which they were written.
+pub fn describe_cluster(
+    playground: &Playground,
+    directory: &Directory,
+    facts: &mut Facts,
+    level: u32,
+) -> Result<()> {
     let ask = |line: &str| ask(playground, line);
     facts.add(format!("cluster {}", ask("status")?["cluster_id"]));
     facts.add(format!(
@@ -53,21 +57,19 @@ pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> R
             }
         }
     }
-    let overcommit = ask("pool list")?[0]["overcommit_percent"].to_string();
-    make_room_for_files(playground)?;
     let mut file_systems = FILE_SYSTEMS.to_vec();
     if level >= 1 {
-        level_1::describe(playground, directory, &mut facts)?;
+        level_1::describe(playground, directory, facts)?;
         file_systems.push(level_1::FILE_SYSTEM);
     }
     if level >= 2 {
-        level_2::describe(playground, directory, &mut facts)?;
+        level_2::describe(playground, directory, facts)?;
     }
     if level >= 3 {
-        level_3::describe(playground, directory, &mut facts)?;
+        with_room(playground, || level_3::describe(playground, directory, facts))?;
     }
     for name in file_systems {
-        add_file_system(playground, directory, &mut facts, name, &format!("file {name}:"))?;
+        add_file_system(playground, directory, facts, name, &format!("file {name}:"))?;
         for path in ["/first", "/second"] {
             let quota = select(
                 &ask(&format!("fs quota {name} {path}"))?,
@@ -76,8 +78,56 @@ pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> R
             facts.add(format!("quota {name}:{path} {quota}"));
         }
     }
-    playground.curve(&["pool", "set-overcommit", "default", &overcommit])?;
-    Ok(facts)
+    Ok(())
+}
+
+/// Restores the backups and metadata copies, adds their contents, and deletes the restored data.
+pub fn describe_copies(
+    playground: &Playground,
+    directory: &Directory,
+    facts: &mut Facts,
+    level: u32,
+) -> Result<()> {
+    with_room(playground, || {
+        if level >= 1 {
+            level_1::describe_copies(playground, directory, facts)?;
+        }
+        if level >= 2 {
+            level_2::describe_copies(playground, directory, facts)?;
+        }
+        if level >= 3 {
+            level_3::describe_copies(playground, directory, facts)?;
+        }
+        Ok(())
+    })
+}
+
+/// Compares the data of some volumes and file systems with the facts of the whole fixture.
+pub fn compare(
+    playground: &Playground,
+    directory: &Directory,
+    expected: &Facts,
+    volumes: &[&str],
+    file_systems: &[&str],
+) -> Result<()> {
+    for name in volumes {
+        let fact = format!("volume {name} {}", volume_sum(playground, directory, name)?);
+        ensure!(expected.contains(&fact), "{fact} differs");
+    }
+    for name in file_systems {
+        let (label, mut found) = (format!("file {name}:"), Facts::default());
+        add_file_system(playground, directory, &mut found, name, &label)?;
+        found.ensure_equal(&expected.only(&label))?;
+    }
+    Ok(())
+}
+
+/// Restores the pool's setting afterwards, because it is one of the facts.
+fn with_room(playground: &Playground, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let overcommit = ask(playground, "pool list")?[0]["overcommit_percent"].to_string();
+    make_room_for_files(playground)?;
+    work()?;
+    playground.curve(&["pool", "set-overcommit", "default", &overcommit]).map(drop)
 }
 
 /// Volumes have provisioned most of the small devices. The copysets share the rest, so whether a file
@@ -155,7 +205,8 @@ fn add_tree(facts: &mut Facts, label: &str, path: &Path) -> Result<()> {
     Ok(())
 }
 
+/// OpenSSL uses the processor's SHA instructions, and is five times as fast as `sha256sum`.
 fn sha256(path: &Path) -> Result<String> {
-    let line = run("sha256sum", &[&path.to_string_lossy()])?;
+    let line = run("openssl", &["sha256", "-r", &path.to_string_lossy()])?;
     Ok(format!("sha256={}", line.split(' ').next().unwrap_or_default()))
 }

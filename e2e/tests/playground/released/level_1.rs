@@ -90,8 +90,14 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     let cached = directory.bash("timeout -s KILL $DEADLINE sha256sum mount/first/large")?;
     facts.add(format!("cached {}", cached.trim()));
     drop(bucket);
-    mount.unmount()?;
+    mount.unmount()
+}
 
+pub fn describe_copies(
+    playground: &Playground,
+    directory: &Directory,
+    facts: &mut Facts,
+) -> Result<()> {
     let (_server, prelude) = serve_backups(directory, BUCKET)?;
     let names = directory.bash(&format!(
         "{prelude} s3 backup list -o json | jq -r '.[] | .series + \"@\" + .name'"

@@ -3,12 +3,12 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 
-use super::contents::{add_file_system, ask, select, volume_sum};
+use super::contents::{add_file_system, ask, compare, select, volume_sum};
 use super::fixture::{pattern, qemu_io};
 use super::level_1::serve_backups;
 
@@ -131,6 +131,14 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     for name in FILE_SYSTEMS.into_iter().chain(SNAPSHOTS) {
         add_file_system(playground, directory, facts, name, &format!("file {name}:"))?;
     }
+    Ok(())
+}
+
+pub fn describe_copies(
+    playground: &Playground,
+    directory: &Directory,
+    facts: &mut Facts,
+) -> Result<()> {
     for (restored, flags) in [
         ("sealed-first", "--from sealed --prefix sealed --copy 1"),
         ("sealed-last", "--from sealed --prefix sealed"),
@@ -191,7 +199,7 @@ pub fn takes_new_writes(playground: &Playground, directory: &Directory) -> Resul
 }
 
 /// Wipes the MDS of the unpacked fixture, and restores the saved state.
-pub fn restore_mds(directory: &Directory, expected: Facts) -> Result<()> {
+pub fn restore_mds(directory: &Directory, expected: &Facts) -> Result<()> {
     let device = directory.path.join("playground/mds-0/mds.device");
     let playground = Playground::start(directory, &[])?;
     fs::remove_file(&device).with_context(|| format!("remove {}", device.display()))?;
@@ -199,12 +207,6 @@ pub fn restore_mds(directory: &Directory, expected: Facts) -> Result<()> {
     directory.bash(&format!(
         "soon $CURVE cluster restore --accept-data-loss --allow-stale --from {SAVED_STATE}"
     ))?;
-    for name in ["plain", "secret", "near"] {
-        let fact = format!("volume {name} {}", volume_sum(&playground, directory, name)?);
-        ensure!(expected.contains(&fact), "{fact} differs");
-    }
-    let mut found = Facts::default();
-    add_file_system(&playground, directory, &mut found, "sealed", "file sealed:")?;
-    found.ensure_equal(&expected.only("file sealed:"))?;
+    compare(&playground, directory, expected, &["plain", "secret", "near"], &["sealed"])?;
     playground.stop()
 }

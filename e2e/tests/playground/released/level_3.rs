@@ -171,10 +171,18 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     }
     playground.curve(&words("volume delete limits"))?;
     describe_nodes(playground, facts)?;
+    // The imported files are read from this bucket.
+    let (_server, _) = serve_backups(directory, BUCKET)?;
+    add_file_system(playground, directory, facts, FILE_SYSTEM, "file lake:")
+}
 
+pub fn describe_copies(
+    playground: &Playground,
+    directory: &Directory,
+    facts: &mut Facts,
+) -> Result<()> {
     let (_server, prelude) = serve_backups(directory, BUCKET)?;
     let bash = |script: &str| directory.bash(&[FUNCTIONS, &prelude, script].concat());
-    add_file_system(playground, directory, facts, FILE_SYSTEM, "file lake:")?;
     describe_backups(playground, directory, facts, bash)?;
     let copy = bash(
         "own fs restore copy --from lake --prefix lake >&2

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::facts::Facts;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::vm::Vm;
 use xtask::release::LATEST;
@@ -53,6 +54,9 @@ fn cluster(out: &Path, level: u32) -> Result<()> {
     // Later builds must read what the release itself reads after the same crash.
     let directory = Directory::create("reopened")?;
     let playground = fixture::open(out, &directory, level)?;
-    contents::describe(&playground, &directory, level)?.write(&out.join("contents.txt"))?;
+    let mut facts = Facts::default();
+    contents::describe_cluster(&playground, &directory, &mut facts, level)?;
+    contents::describe_copies(&playground, &directory, &mut facts, level)?;
+    facts.write(&out.join("contents.txt"))?;
     playground.stop()
 }
