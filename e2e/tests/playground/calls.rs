@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_api::file::{ENTRIES_MAX, LEASE};
@@ -30,10 +30,8 @@ use serde_json::Value;
 const NAME: &str = "models";
 const BLOCK: i64 = 4 << 20;
 const GIB: i64 = 1 << 30;
-/// A mount gives up its leases after five seconds without use.
-const REST: Duration = Duration::from_secs(6);
 /// Each second, the periodic tasks of an idle mount wake its threads less often than this.
-const WAKEUPS_MAX: f64 = 20.0;
+const WAKEUPS_MAX: u64 = 20;
 
 /// Writes `mapped` at an offset of a file through `mmap`.
 const WRITE_MAPPED: &str = "
@@ -63,7 +61,6 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
     shown(&playground)?;
     let idle = Mount::new(&playground, NAME, directory.path.join("idle"))?;
     fs::read_dir(&idle.at)?.count();
-    let resting_from = Instant::now() + REST;
     running(&one.at.join("running"))?;
     privileged(both("privileged"))?;
     allocated(both("allocated"))?;
@@ -82,15 +79,10 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
     interrupted(both("interrupted"))?;
     limited(&playground, &one.at, &other.at)?;
     not_uploaded(&playground, &one.at, &other.at)?;
-    thread::sleep(resting_from.saturating_duration_since(Instant::now()));
-    let (began, wakeups_before) = (Instant::now(), wakeups(&idle)?);
     unanswered(&one.at, &other)?;
     name_lost(&playground, &queuing, &other.at)?;
     playground.curve(&["fs", "check", NAME])?;
-    // Timers cause the wakeups, so a busy machine has no more of them.
-    let (count, seconds) = (wakeups(&idle)? - wakeups_before, began.elapsed().as_secs_f64());
-    println!("an idle mount woke {count} times in {seconds:.1} s");
-    ensure!(count < WAKEUPS_MAX * (seconds + 1.0), "the idle mount is busy");
+    wait_until_quiet(&idle)?;
     [one, other, idle].into_iter().try_for_each(Mount::unmount)?;
     let lost = playground.curve(&["fs", "umount", &queuing.at.to_string_lossy()]);
     let lost = lost.expect_err("a name was lost").to_string();
@@ -494,16 +486,29 @@ fn not_uploaded(playground: &Playground, here: &Path, there: &Path) -> Result<()
     Ok(())
 }
 
+/// A mount gives up its leases after five seconds without use. One that polls never becomes quiet.
+fn wait_until_quiet(mount: &Mount) -> Result<()> {
+    let in_a_second = || -> Result<u64> {
+        let before = wakeups(mount)?;
+        thread::sleep(Duration::from_secs(1));
+        wakeups(mount)?.checked_sub(before).context("a thread has exited")
+    };
+    wait::until("the idle mount to be quiet", || match in_a_second() {
+        Ok(count) if count < WAKEUPS_MAX => Ok(()),
+        other => Err(format!("wakeups: {other:?}")),
+    })
+}
+
 /// How often the threads of a mount have gone to sleep.
-fn wakeups(mount: &Mount) -> Result<f64> {
-    let mut sum = 0.0;
+fn wakeups(mount: &Mount) -> Result<u64> {
+    let mut sum = 0;
     for thread in fs::read_dir(format!("/proc/{}/task", mount.pid()))? {
         // The thread may have exited.
         let status = fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
         let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-        sum += count.map_or(Ok(0.0), |count| count.trim().parse())?;
+        sum += count.map_or(Ok(0), |count| count.trim().parse::<u64>())?;
     }
-    ensure!(sum > 0.0, "the kernel counts no context switches");
+    ensure!(sum > 0, "the kernel counts no context switches");
     Ok(sum)
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use curve_agent::holder::Holder;
@@ -83,7 +83,7 @@ for size in range(0, 9 * 8192, 3 * 8192):
 
 /// The kernel does not know the other mount's append when it caches this one's.
 const APPENDS_UNDER_A_LOCK: &str = "
-import fcntl, itertools, os, sys, time
+import fcntl, os, sys
 for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 10)] * 3):
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND
     here, there = (os.open(f'{mount}/log{number}', flags) for mount in sys.argv[1:])
@@ -95,18 +95,6 @@ for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 1
     assert os.pread(here, old, 0) == b'o' * old
     os.write(here, b'h' * new)
     assert os.pread(here, new, old) == b't' * new, f'an append of {new} bytes is read at {old}'
-# An append that waited for its own page would never return before the mount gives up, after a second.
-for number in itertools.count():
-    here, there = (os.open(f'{mount}/unread{number}', flags) for mount in sys.argv[1:])
-    os.write(here, b'o' * 100)
-    os.fsync(here)
-    os.write(there, b't' * 100)
-    os.fsync(there)
-    fcntl.flock(here, fcntl.LOCK_EX)
-    began = time.monotonic()
-    os.write(here, b'h' * 5000)
-    if time.monotonic() - began < 1: break
-    assert number < 100, 'each append waits for its own page'
 ";
 
 /// Two writers on each mount write at the end that `lseek` finds, while `stat` keeps starting drops.
@@ -192,6 +180,7 @@ fn only_the_writes_of_other_mounts_invalidate_pages(
     check("buffered", buffered_reads)?;
     check("timed", write_times)?;
     check("overtaken", overtaken_append)?;
+    check("unread", append_to_an_unread_page)?;
     check("followed", followed_log)?;
     open_reader(&one, &one.at.join("read"), &other.at.join("read"))?;
     for script in
@@ -389,6 +378,32 @@ fn overtaken_append(here: &Path, there: &Path) -> Result<()> {
     file.read_exact_at(&mut found, 0)?;
     ensure!(found == fs::read(there)?, "the mounts read different data");
     Ok(())
+}
+
+/// The kernel locks the page until the reply. A mount that tried to drop it first would give up after
+/// a second, in every append. Nothing else shows that wait, so this awaits one append without it.
+fn append_to_an_unread_page(here: &Path, there: &Path) -> Result<()> {
+    const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+    let append = || -> Result<Duration> {
+        let open = |path: &Path| File::options().read(true).append(true).create(true).open(path);
+        let mut files = [open(here)?, open(there)?];
+        for file in &mut files {
+            file.write_all(&[1; 100])?;
+            file.sync_all()?;
+        }
+        files[0].lock()?;
+        let began = Instant::now();
+        files[0].write_all(&[2; 5000])?;
+        let took = began.elapsed();
+        drop(files);
+        fs::remove_file(here)?;
+        Ok(took)
+    };
+    let outcome = wait::until("an append that does not wait for its page", || match append() {
+        Ok(took) if took >= DROP_TIMEOUT => Err(format!("it took {took:?}")),
+        outcome => Ok(outcome),
+    });
+    outcome?.map(drop)
 }
 
 /// `tail -f` polls with `stat` or with `read`.
