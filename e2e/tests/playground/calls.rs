@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_api::file::{ENTRIES_MAX, LEASE};
-use curve_e2e::journey::Journey;
 use curve_e2e::mount::{Mount, fence_only_mount};
 use curve_e2e::playground::{Directory, Frozen, Playground, Running, run};
 use curve_e2e::uncommitted::{Uncommitted, make_files};
@@ -93,15 +92,20 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
 
 #[test]
 fn a_fenced_mount_changes_nothing() -> Result<()> {
-    Journey::start("fenced", Playground::start_with_bucket)?
-        .step(nothing_is_written_to_the_directory_below_a_fenced_mount)?
-        .step(dirty_data_of_a_fenced_mount_is_never_committed)?
-        .finish()
+    let directory = Directory::create("fenced")?;
+    let playground = Playground::start_with_bucket(&directory)?;
+    let below = directory.path.join("below");
+    dirty_data_of_a_fenced_mount_is_never_committed(&directory, &playground, || {
+        nothing_is_written_to_the_directory_below_a_fenced_mount(&playground, &below)
+    })?;
+    playground.stop()
 }
 
+/// `meanwhile` runs during the 20 seconds for which a new mount waits for its stopped predecessor.
 fn dirty_data_of_a_fenced_mount_is_never_committed(
     directory: &Directory,
     playground: &Playground,
+    meanwhile: impl FnOnce() -> Result<()> + Send,
 ) -> Result<()> {
     playground.curve(&["fs", "create", NAME])?;
     let mount = |at: &str| Mount::new(playground, NAME, directory.path.join(at));
@@ -122,7 +126,11 @@ fn dirty_data_of_a_fenced_mount_is_never_committed(
     umount2(&old.at, MntFlags::MNT_DETACH)?;
     let frozen = Frozen::new(old.pid())?;
     fence_only_mount(playground, NAME)?;
-    let next = mount("place")?;
+    let next = thread::scope(|scope| {
+        let other = scope.spawn(meanwhile);
+        let next = mount("place");
+        other.join().expect("no panic").and(next)
+    })?;
     ensure!(fs::read(&path)? == b"first", "the old mount had no dirty data");
     fs::write(&path, "in time")?;
     drop((frozen, input));
@@ -137,21 +145,20 @@ fn dirty_data_of_a_fenced_mount_is_never_committed(
 }
 
 fn nothing_is_written_to_the_directory_below_a_fenced_mount(
-    directory: &Directory,
     playground: &Playground,
+    at: &Path,
 ) -> Result<()> {
     playground.curve(&["fs", "create", "fenced"])?;
-    let at = directory.path.join("place");
     // The second mount replaces the first.
     for _ in 0..2 {
-        let mount = Mount::new(playground, "fenced", at.clone())?;
+        let mount = Mount::new(playground, "fenced", at.to_owned())?;
         File::create(at.join("file"))?.sync_all()?;
         fence_only_mount(playground, "fenced")?;
         ensure!(mount.wait()?.code() == Some(1), "a fenced mount must exit 1");
         ensure!(fs::write(at.join("file"), "lost").is_err(), "the write went to the local disk");
     }
     playground.curve(&["fs", "umount", &at.to_string_lossy()])?;
-    ensure!(fs::read_dir(&at)?.count() == 0, "the directory below the mount has files");
+    ensure!(fs::read_dir(at)?.count() == 0, "the directory below the mount has files");
     Ok(())
 }
 

@@ -42,6 +42,8 @@ async fn devices_grow_at_level_3_where_there_is_room_and_keep_their_replicas() -
     load.progress(50).await?;
     let ledger = load.finish().await?;
     volume.close();
+    // A session that stays open would delay the rise of the feature level by 30 seconds.
+    playground.mds()?.detach(volume.session().id, volume.session().volume).await?;
     let ids = of_devices(&playground, "device_id")?;
     playground.kill_all()?;
 

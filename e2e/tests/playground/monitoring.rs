@@ -133,18 +133,13 @@ fn every_panel_has_data_under_load_and_alerts_fire_and_clear() -> Result<()> {
     prometheus.wait_for("curve_fs_operations_total")?;
     fs::write(mount.at.join("file"), vec![7; 1 << 20])?;
     cli::shows_progress(&directory, "fs warmup mount")?;
-    for query in [
-        "curve_fs_transferred_bytes_total{op='write'} == 2^20",
-        "curve_fs_s3_requests_total{op='put'} > 0",
-        "curve_fs_metadata_cache_lookups_total{result='hit'} > 0",
-        "curve_volume_throttled_seconds_total{namespace='shop', claim='db'} > 0",
-        "curve_mds_volume_used_bytes{namespace='shop', claim='db'} > 0",
-    ] {
-        prometheus.wait_for(query)?;
-    }
-    for name in ["cluster", "volume", "file-system"] {
-        query_panels(&prometheus, name)?;
-    }
+    // The scrub takes two seconds per copyset, and the queries mostly wait for scrapes.
+    std::thread::scope(|scope| {
+        let scrub =
+            scope.spawn(|| cli::shows_progress(&directory, "scrub start --volume data --wait"));
+        wait_for_data(&prometheus)?;
+        scrub.join().expect("it does not panic")
+    })?;
 
     let alerts = "ALERTS{alertname=~'CurveDataDegraded|CurveServerDown', alertstate='firing'}";
     prometheus.wait_for(&format!("absent({alerts})"))?;
@@ -164,6 +159,22 @@ fn every_panel_has_data_under_load_and_alerts_fire_and_clear() -> Result<()> {
     writer.join().expect("it does not panic")?;
     prometheus.wait_for("ALERTS{alertname='CurveS3Errors', file_system='files'}")?;
     mount.unmount()
+}
+
+fn wait_for_data(prometheus: &Prometheus) -> Result<()> {
+    for query in [
+        "curve_fs_transferred_bytes_total{op='write'} == 2^20",
+        "curve_fs_s3_requests_total{op='put'} > 0",
+        "curve_fs_metadata_cache_lookups_total{result='hit'} > 0",
+        "curve_volume_throttled_seconds_total{namespace='shop', claim='db'} > 0",
+        "curve_mds_volume_used_bytes{namespace='shop', claim='db'} > 0",
+    ] {
+        prometheus.wait_for(query)?;
+    }
+    for name in ["cluster", "volume", "file-system"] {
+        query_panels(prometheus, name)?;
+    }
+    Ok(())
 }
 
 fn query_panels(prometheus: &Prometheus, name: &str) -> Result<()> {

@@ -9,7 +9,7 @@ pub fn shows_progress(directory: &Directory, command: &str) -> Result<()> {
     let shown = directory.bash(&format!(
         "[ ! -e keys ] || . ./keys; TERM=xterm script -qec '$CURVE {command}' /dev/null"
     ))?;
-    ensure!(shown.contains("% 00:00:0"), "{command} printed {shown:?}");
+    ensure!(shown.contains("% 00:"), "{command} printed {shown:?}");
     Ok(())
 }
 
@@ -27,7 +27,6 @@ pub fn check_bundle_and_backup(directory: &Directory) -> Result<()> {
         directory,
         &format!("volume backup data --bucket {} --endpoint {}", field("name"), field("endpoint")),
     )?;
-    shows_progress(directory, "scrub start --volume data --wait")?;
     directory
         .bash(&format!(
             r#"
