@@ -32,6 +32,9 @@ impl Uncommitted {
     pub const FILES: usize = UNTIL_DELEGATED + BATCH_MUTATIONS_MAX + 1;
 
     /// The mount needs the option `writeback`, or a volume for one node.
+    ///
+    /// A mount acknowledges a create early only under a lease, which stopped metaservers cannot renew.
+    /// So no setup is sure to reach this state, but each attempt shows for certain whether it has.
     pub fn create(playground: &Playground, mount: &Path) -> Result<Self> {
         let (began, mut misses) = (Instant::now(), 0);
         // On a busy machine, the lease can expire before the last create.

@@ -1,6 +1,10 @@
 //! Commands that take and show claims, the IO of file claims, and `.snapshots`. The test reports the
 //! claims as the operator would.
 
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use curve_api::proto::{Reference, References, VolumeClaim, VolumeClaims};
 use curve_e2e::metrics::scrape;
@@ -10,6 +14,8 @@ use curve_wire::pki::Role;
 
 const WEB_METRICS: &str = "127.0.0.1:19061";
 const ALL_METRICS: &str = "127.0.0.1:19062";
+/// As often as the operator reports. The MDS refuses deletions once a report is a minute old.
+const REPORT_PERIOD: Duration = Duration::from_secs(20);
 
 const CREATE: &str = r#"
     mkdir -p all/volumes/{web,logs}
@@ -46,12 +52,12 @@ const SNAPSHOTS: &str = r#"
 
     $CURVE fs snapshot create shop/web@two; cksum web/.snapshots/two/a/sparse
     holds '.snapshots | map([.claim, .volume_snapshot]) == [["shop/web", "shop/daily"], ["shop/web", null]]' fs snapshot list shop/web
-    holds '.snapshots | map(.exclusive_bytes / 1048576 | floor) == [9, 0]' fs snapshot list shop/web
+    soon holds '.snapshots | map(.exclusive_bytes / 1048576 | floor) == [9, 0]' fs snapshot list shop/web
     refused 'has no snapshot "one"' $CURVE fs snapshot delete shop/web@one
     $CURVE fs snapshot delete shop/web@two; soon test ! -e web/.snapshots/two
     refused 'VolumeSnapshotContent' $CURVE fs snapshot delete shop/daily
-    holds '.[0] | [.claim, .volume_snapshot, .exclusive_bytes] == ["shop/db", "shop/nightly", 4194304]' volume snapshot list shop/db
-    $CURVE volume create copy --from shop/nightly; holds '.[0].exclusive_bytes == 0' volume snapshot list shop/db
+    soon holds '.[0] | [.claim, .volume_snapshot, .exclusive_bytes] == ["shop/db", "shop/nightly", 4194304]' volume snapshot list shop/db
+    $CURVE volume create copy --from shop/nightly; soon holds '.[0].exclusive_bytes == 0' volume snapshot list shop/db
 "#;
 
 const COMMANDS: &str = r#"
@@ -121,6 +127,21 @@ fn report_claims(playground: &Playground) -> Result<()> {
     })
 }
 
+fn while_reporting(playground: &Playground, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (working, ended) = mpsc::sync_channel::<()>(0);
+    thread::scope(|scope| {
+        let reporter = scope.spawn(move || {
+            while ended.recv_timeout(REPORT_PERIOD) == Err(RecvTimeoutError::Timeout) {
+                report_claims(playground)?;
+            }
+            anyhow::Ok(())
+        });
+        let outcome = work();
+        drop(working);
+        reporter.join().expect("no panic").and(outcome)
+    })
+}
+
 #[test]
 fn claims_have_names_costs_limits_and_a_directory_of_snapshots() -> Result<()> {
     let directory = Directory::create("claims")?;
@@ -132,10 +153,8 @@ fn claims_have_names_costs_limits_and_a_directory_of_snapshots() -> Result<()> {
     report_claims(&playground)?;
     let (at, listen) = (directory.path.join("web"), ["--listen-metrics", WEB_METRICS]);
     let web = Mount::with_options(&playground, "shop/web", at, &listen)?;
-    for script in [SNAPSHOTS, COMMANDS, LIMITS] {
-        report_claims(&playground)?;
-        directory.bash(script)?;
-    }
+    let run = |script| directory.bash(script).map(drop);
+    while_reporting(&playground, || [SNAPSHOTS, COMMANDS, LIMITS].into_iter().try_for_each(run))?;
     let tls = playground.dir().join("tls/admin");
     let throttled = "curve_volume_throttled_seconds_total";
     let metrics = scrape(WEB_METRICS.parse()?, Role::Admin, &tls)?;

@@ -7,6 +7,7 @@ use curve_e2e::iscsi::{MUTUAL_PASSWORD, PASSWORD, gateway, url};
 use curve_e2e::length::{is_long, short_or_long};
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::vm::Vm;
+use curve_e2e::wait;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -49,10 +50,14 @@ fn stop_agent(vm: &mut Vm, signal: &str) -> Result<()> {
         .map(drop)
 }
 
+/// The MDS omits the usage if a copyset is slow to reply.
 fn used(playground: &Playground) -> Result<u64> {
-    let volume: Value =
-        serde_json::from_str(&playground.curve(&["volume", "show", "data", "-o", "json"])?)?;
-    volume["used"].as_u64().with_context(|| format!("no usage in {volume}"))
+    let ask = || -> Result<u64> {
+        let volume: Value =
+            serde_json::from_str(&playground.curve(&["volume", "show", "data", "-o", "json"])?)?;
+        volume["used"].as_u64().with_context(|| format!("no usage in {volume}"))
+    };
+    wait::until("the volume's usage", || ask().map_err(|error| format!("{error:#}")))
 }
 
 #[test]

@@ -36,12 +36,15 @@ mkdir mid; for n in {1..8}; do head -c $((n * 40000)) /dev/urandom >mid/$n; done
 tar -cf mid.tar --owner 7 --group 8 --mode 751 --mtime 2020-01-01 -C mid .
 "#;
 
-/// Runs while no upload can finish. The other mount must wait for the data.
+/// Runs while no upload can finish. The other mount must wait for the data. Prints the directory.
+///
+/// This needs a delegation, and so an unbroken lease. Without one, the calls wait for the uploads.
 const WITHOUT_UPLOADS: &str = r#"
-mkdir w/queued; touch w/queued/empty-{1..5}
-timeout $DEADLINE tar -xf mid.tar -C w/queued
-[ "$(stat -c '%s %u %a' w/queued/8)" = '320000 7 751' ]
-status=0; timeout -s KILL 1 stat b/queued/8 || status=$?; [ $status = 137 ]
+queued=queued-$$; mkdir w/$queued; touch w/$queued/empty-{1..5}
+timeout -s KILL 10 tar -xf mid.tar -C w/$queued &>/dev/null
+timeout -s KILL 10 stat -c '%s %u %a' w/$queued/8 &>shown; grep -qx '320000 7 751' shown
+status=0; timeout -s KILL 1 stat b/$queued/8 &>/dev/null || status=$?; [ $status = 137 ]
+printf $queued
 "#;
 
 fn inline_bytes(playground: &Playground) -> Result<f64> {
@@ -71,10 +74,12 @@ fn small_files_need_no_blocks_and_other_mounts_see_them_whole() -> Result<()> {
     directory.bash(COHERENCE)?;
 
     directory.bash(MID_SIZED)?;
-    let frozen = playground.freeze_child("s3")?;
-    directory.bash(WITHOUT_UPLOADS)?;
-    drop(frozen);
-    directory.bash("tar -df mid.tar -C b/queued; tar -df mid.tar -C w/queued")?;
+    let queued = wait::until("an extraction under one lease", || {
+        let frozen = playground.freeze_child("s3");
+        let extracted = frozen.and_then(|_frozen| directory.bash(WITHOUT_UPLOADS));
+        extracted.map_err(|error| format!("{error:#}"))
+    })?;
+    directory.bash(&format!("tar -df mid.tar -C b/{queued}; tar -df mid.tar -C w/{queued}"))?;
 
     // More than one write buffer is accepted while no upload can finish.
     let frozen = playground.freeze_child("s3")?;
