@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use crate::wait;
@@ -57,21 +57,41 @@ pub fn apply(yaml: &str) -> Result<String> {
     run_with_input(&["apply", "-f", "-"], Some(yaml))
 }
 
-/// Whether the service account `NAMESPACE:NAME` may do `verb` to the Secret of that name in
-/// `namespace`; to all of them for an empty name.
-pub fn may(account: &str, verb: &str, namespace: &str, secret: &str) -> Result<bool> {
-    let review = format!(
-        "apiVersion: authorization.k8s.io/v1
+/// A request of a service account for a Secret.
+#[derive(Debug)]
+pub struct SecretAccess<'a> {
+    /// `NAMESPACE:NAME`.
+    pub account: &'a str,
+    pub verb: &'a str,
+    pub namespace: &'a str,
+    /// Empty for all Secrets of the namespace.
+    pub secret: &'a str,
+}
+
+/// Fails unless the API server allows exactly the requests that are paired with `true`.
+pub fn ensure_access(cases: &[(SecretAccess<'_>, bool)]) -> Result<()> {
+    let mut reviews = String::new();
+    for (SecretAccess { account, verb, namespace, secret }, _) in cases {
+        reviews += &format!(
+            "---
+apiVersion: authorization.k8s.io/v1
 kind: SubjectAccessReview
 spec:
   user: system:serviceaccount:{account}
   resourceAttributes:
     {{verb: {verb}, namespace: {namespace}, resource: secrets, name: '{secret}'}}
 "
-    );
-    let args = ["create", "-f", "-", "-o", "jsonpath={.status.allowed}"];
-    let answer = run_with_input(&args, Some(&review))?;
-    answer.parse().with_context(|| format!("kubectl answered {answer:?}"))
+        );
+    }
+    // For this kind, kubectl validates by parsing the schemas of the whole API.
+    let args = ["create", "--validate=false", "-f", "-", "-o", "jsonpath={.status.allowed};"];
+    let output = run_with_input(&args, Some(&reviews))?;
+    let answers = Vec::from_iter(output.trim().split_terminator(';'));
+    ensure!(answers.len() == cases.len(), "kubectl answered {output:?}");
+    for ((access, expected), answer) in cases.iter().zip(answers) {
+        ensure!(answer.trim().parse::<bool>() == Ok(*expected), "{access:?} is allowed: {answer}");
+    }
+    Ok(())
 }
 
 /// A jsonpath of one object; empty if the field is absent.

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use curve_client::{MdsClient, MdsErrorKind};
-use curve_e2e::{engine, kubectl, wait};
+use curve_e2e::kubectl::{self, SecretAccess};
+use curve_e2e::{engine, wait};
 use curve_wire::pki::Identity;
 use xtask::deploy::RELEASE_NAMESPACE;
 
@@ -24,6 +25,7 @@ fn an_account_may_read_its_own_connections_and_no_other_secret() -> Result<()> {
     for (namespace, secret) in SECRETS {
         kubectl::run(&["-n", namespace, "get", "secret", secret])?;
     }
+    let mut cases = Vec::new();
     for (account, own) in [
         ("curve-system:curve-agent", None),
         ("curve-system:curve.curve.demo.node.node1", Some("curve-curve-demo-node-node1")),
@@ -34,20 +36,19 @@ fn an_account_may_read_its_own_connections_and_no_other_secret() -> Result<()> {
         ("curve:demo-chunkserver", None),
     ] {
         for (namespace, secret) in SECRETS {
-            let may = kubectl::may(account, "get", namespace, secret)?;
-            ensure!(may == (own == Some(secret)), "{account} get {namespace}/{secret}: {may}");
+            let access = SecretAccess { account, verb: "get", namespace, secret };
+            cases.push((access, own == Some(secret)));
         }
         for namespace in [RELEASE_NAMESPACE, engine::NAMESPACE] {
             for verb in ["list", "watch", "patch", "delete"] {
-                let may = kubectl::may(account, verb, namespace, "")?;
-                ensure!(!may, "{account} may {verb} Secrets of {namespace}");
+                cases.push((SecretAccess { account, verb, namespace, secret: "" }, false));
             }
         }
     }
-    let (operator, cluster) = ("curve-system:curve-operator", engine::NAMESPACE);
-    ensure!(kubectl::may(operator, "get", cluster, "demo-ca")?, "{operator} cannot read its CA");
-    ensure!(!kubectl::may(operator, "list", cluster, "")?, "{operator} may list users' Secrets");
-    Ok(())
+    let (account, namespace) = ("curve-system:curve-operator", engine::NAMESPACE);
+    cases.push((SecretAccess { account, verb: "get", namespace, secret: "demo-ca" }, true));
+    cases.push((SecretAccess { account, verb: "list", namespace, secret: "" }, false));
+    kubectl::ensure_access(&cases)
 }
 
 #[test]
