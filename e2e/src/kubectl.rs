@@ -123,6 +123,14 @@ pub fn wait_words(args: &[&str], words: &[&str]) -> Result<()> {
     })
 }
 
+/// Waits until kubectl's output is empty.
+pub fn wait_empty(args: &[&str]) -> Result<()> {
+    wait::until(&format!("no output from kubectl {}", args.join(" ")), || {
+        let found = run(args).map_err(|error| error.to_string())?;
+        if found.is_empty() { Ok(()) } else { Err(found) }
+    })
+}
+
 /// Waits until the events of the named objects contain all of `words`.
 pub fn wait_event(namespace: &str, name: &str, words: &[&str]) -> Result<()> {
     let (field, path) = (format!("involvedObject.name={name}"), "jsonpath={.items[*].message}");
@@ -213,11 +221,13 @@ pub fn exec(namespace: &str, pod: &str, script: &str) -> Result<String> {
 pub struct Namespace(pub String);
 
 impl Namespace {
-    /// Creates the namespace `PREFIX-PID`.
+    /// Creates the namespace `PREFIX-PID`, and waits until it admits pods.
     pub fn create(prefix: &str) -> Result<Self> {
         let name = format!("{prefix}-{}", std::process::id());
         run(&["create", "namespace", &name])?;
-        Ok(Self(name))
+        let namespace = Self(name);
+        wait_words(&["-n", &namespace.0, "get", "serviceaccounts", "-o", "name"], &["default"])?;
+        Ok(namespace)
     }
 }
 

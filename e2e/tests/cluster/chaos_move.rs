@@ -31,6 +31,12 @@ impl Drop for Isolated<'_> {
     }
 }
 
+/// Stops a process of the local cluster until the result is dropped.
+fn freeze(cluster: &Cluster, name: &str) -> Result<Frozen> {
+    let process = process::recorded(&cluster.paths, name).context("no such process")?;
+    Frozen::new(Pid::from_raw(process.pid))
+}
+
 /// The loop devices of a claim's volume on all nodes, which share one kernel.
 fn loop_devices(namespace: &str, claim: &str) -> Result<Vec<String>> {
     let volume = kubectl::field(namespace, &format!("pvc/{claim}"), "{.spec.volumeName}")?;
@@ -130,7 +136,9 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     write("new", "b")?;
     let new_sum = workload::sum_of(ns, "new", "/dev/data", 5)?;
 
-    // After the node rejoins, a write to its stale device must fail and change nothing.
+    // After the node rejoins, a write to its stale device must fail and change nothing. Its
+    // kubelet would remove the device.
+    let _kubelet = freeze(&cluster, "node3-kubelet")?;
     cluster.connect_node(3, true)?;
     let devices = loop_devices(ns, "data")?;
     ensure!(devices.len() == 2 && devices.contains(device), "{device} is not in {devices:?}");
@@ -158,16 +166,11 @@ fn neither_a_dead_kubelet_nor_a_control_plane_outage_evicts_a_pod() -> Result<()
         let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
         kubectl::wait_field(ns, &format!("node/{node}"), ready, wanted)
     };
-    let freeze = |name: &str| {
-        Frozen::new(Pid::from_raw(
-            process::recorded(&cluster.paths, name).context("no such process")?.pid,
-        ))
-    };
     verifier::start(ns, "user")?;
-    let kubelet = freeze(&format!("{node}-kubelet"))?;
+    let kubelet = freeze(&cluster, &format!("{node}-kubelet"))?;
     wait_ready("Unknown")?;
     std::thread::sleep(Duration::from_secs(45));
-    let api_server = freeze("kube-apiserver")?;
+    let api_server = freeze(&cluster, "kube-apiserver")?;
     std::thread::sleep(Duration::from_secs(45));
     drop(api_server);
     // Long enough for an operator to lead again, while the node is still unready.

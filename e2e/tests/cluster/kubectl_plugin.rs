@@ -60,6 +60,9 @@ fn a_claim_is_seen_through_the_plugin_and_in_prometheus() -> Result<()> {
         ls logs/curve/demo-mds-0/*.log logs/curve-system/curve-agent-*/agent.log metrics/demo-default-0.txt
         ! grep -r -e 'PRIVATE KEY' -e \"$(printf -- -----BEGI | base64)\" .")?;
 
+    // Another test kills the agents, which resets their counters.
+    let write = "dd if=/dev/zero of=/data/x bs=4k count=1 oflag=direct";
+    kubectl::exec(ns, "shop-0", &format!("(while sleep 1; do {write}; done) >/dev/null 2>&1 &"))?;
     prometheus.wait_for("count(count by (curve_component) (up == 1)) == 5")?;
     prometheus.wait_for(
         "curve_operator_cluster_progressing and on (curve_cluster) curve_mds_leader == 1",
@@ -74,10 +77,16 @@ fn check_roles(directory: &Directory, user: &str) -> Result<()> {
     kubectl::apply(&manual::read("examples/monitoring/roles.yaml")?)?;
     let as_user =
         |args, words| says(directory, &format!("--cluster curve/demo --as {user} {args}"), words);
-    let bind = |role| {
+    let bind = |role: &str| -> Result<()> {
         manual::run(&format!(
             "kubectl -n curve create rolebinding {user}-{role} --role curve-demo-{role} --user {user}"
-        ))
+        ))?;
+        // The API server authorizes from a cache.
+        let secret = format!("secret/demo-{role}-tls");
+        kubectl::wait_words(
+            &["-n", "curve", "--as", user, "auth", "can-i", "get", &secret],
+            &["yes"],
+        )
     };
     as_user("status", &["forbidden", "demo-viewer-tls", "exit 1"])?;
     bind("viewer")?;

@@ -7,23 +7,21 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use curve_e2e::playground::Directory;
 use curve_e2e::prometheus::Prometheus;
-use curve_e2e::{kubectl, manual};
+use curve_e2e::{kubectl, manual, wait};
 use serde_json::{Value, json};
 use xtask::deploy::RELEASE_NAMESPACE;
 use xtask::paths::Paths;
 
 /// Debian's Prometheus for the cluster `namespace/name`. It resolves names as a pod does.
 pub fn from_example(directory: &Path, namespace: &str, name: &str) -> Result<Prometheus> {
-    let dns = kubectl::pods("kube-system", &["-l", "k8s-app=kube-dns"])?
-        .into_iter()
-        .find(|pod| pod.ready);
-    fs::write(
-        directory.join("resolv.conf"),
-        format!(
-            "nameserver {}\nsearch cluster.local\noptions ndots:5\n",
-            dns.and_then(|pod| pod.ip).context("a CoreDNS pod")?
-        ),
-    )?;
+    let dns = wait::until("a ready CoreDNS pod", || {
+        let pods = kubectl::pods("kube-system", &["-l", "k8s-app=kube-dns"]);
+        let pods = pods.map_err(|error| error.to_string())?;
+        let ready = pods.iter().find(|pod| pod.ready);
+        ready.and_then(|pod| pod.ip).ok_or_else(|| format!("{pods:?}"))
+    })?;
+    let resolver = format!("nameserver {dns}\nsearch cluster.local\noptions ndots:5\n");
+    fs::write(directory.join("resolv.conf"), resolver)?;
     let mut command = Command::new("unshare");
     command.args([
         "--mount",

@@ -66,14 +66,14 @@ fn keeps_released_metrics(pod: &Pod, scraped: &Exposition) -> Result<()> {
 fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
     let address = pod.metrics_address()?;
     let (role, name, label) = expected(pod)?;
-    let scraped = wait::until(&format!("{name} {label} of {}", pod.name), || {
-        match scrape(address, role, tls) {
-            Ok(found) if found.sum(name, label).is_some() => Ok(found),
-            Ok(_) => Err("it is not among the metrics".to_owned()),
-            Err(error) => Err(format!("{error:#}")),
+    // A process has no labelled series until it has done some work.
+    wait::until(&format!("{name} {label} of {}", pod.name), || {
+        let found = scrape(address, role, tls).map_err(|error| format!("{error:#}"))?;
+        if found.sum(name, label).is_none() {
+            return Err("it is not among the metrics".to_owned());
         }
+        keeps_released_metrics(pod, &found).map_err(|error| format!("{error:#}"))
     })?;
-    keeps_released_metrics(pod, &scraped)?;
     let refused = scrape(address, role, stranger);
     ensure!(refused.is_err(), "{} answered a certificate of another authority", pod.name);
     Ok(())
@@ -81,7 +81,7 @@ fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
 
 #[test]
 fn every_pod_serves_its_metrics_to_certificates_of_its_own_authority() -> Result<()> {
-    engine::wait_healthy()?;
+    engine::wait_settled()?;
     let directory = Directory::create("scrape")?;
     let cluster = issue(engine::NAMESPACE, &format!("{}-ca", engine::CLUSTER))?;
     let release = issue(RELEASE_NAMESPACE, "curve-system-ca")?;

@@ -1,7 +1,7 @@
 //! Schedules take a namespace's claims at one instant, and one object restores them all: from the
 //! bucket, and from a standby. The long form has 50 claims.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
@@ -81,22 +81,24 @@ fn manifests(namespace: &str) -> Result<String> {
     kubectl::field(namespace, "pvc", each)
 }
 
-/// Waits for the snapshots of the first run. Those of one instant have the same time in the MDS.
+/// Waits for all snapshots of one run. Those of one instant have the same time in the MDS.
 fn ensure_one_instant(namespace: &str, count: usize) -> Result<()> {
     let message = format!("{count} claims are selected");
     kubectl::wait_words(&["-n", namespace, "get", "volumesnapshots"], &["claim-1-"])?;
     let each = r#"{range .items[*]}{.status.readyToUse} {.spec.volumeSnapshotRef.name} {.status.creationTime}{"\n"}{end}"#;
-    let first = wait::until("ready snapshots", || {
+    let times = wait::until("ready snapshots", || {
         let all = kubectl::field(namespace, "volumesnapshotcontents", each).unwrap_or_default();
         let own = all.lines().filter_map(|line| line.strip_prefix("true claim-"));
-        let mut runs =
-            Vec::from_iter(own.filter_map(|line| line.split_once("-group-")).map(|it| it.1));
-        runs.sort_unstable();
-        runs.get(..count)
-            .map(|first| first.iter().map(|it| (*it).to_owned()).collect::<BTreeSet<_>>())
-            .ok_or(all.clone())
+        let mut runs = BTreeMap::<String, Vec<String>>::new();
+        for (run, time) in own.filter_map(|line| line.split_once("-group-")?.1.split_once(' ')) {
+            runs.entry(run.to_owned()).or_default().push(time.to_owned());
+        }
+        runs.into_values().find(|times| times.len() == count).ok_or(all)
     })?;
-    ensure!(first.len() == 1, "the snapshots have several times: {first:?}");
+    ensure!(
+        times.iter().all(|time| *time == times[0]),
+        "the snapshots have several times: {times:?}"
+    );
     says(NAMESPACE, "curvesnapshotschedule/group", &message)
 }
 

@@ -63,12 +63,12 @@ fn an_unschedulable_cluster_reports_not_enough_nodes() -> Result<()> {
     let object = "curvecluster/nowhere";
     let reason = "{.status.conditions[?(@.type==\"Progressing\")].reason}";
     kubectl::wait_field(ns, object, reason, "NotEnoughNodes")?;
-    let message =
-        kubectl::field(ns, object, "{.status.conditions[?(@.type==\"Progressing\")].message}")?;
-    ensure!(message.contains("0 of 3 pods of a are placed: 0 nodes can be used"), "{message}");
+    let message = "jsonpath={.status.conditions[?(@.type==\"Progressing\")].message}";
+    let placed = "0 of 3 pods of a are placed: 0 nodes can be used";
+    kubectl::wait_words(&["-n", ns, "get", object, "-o", message], &[placed])?;
     kubectl::wait_field(ns, object, "{.status.phase}", "Pending")?;
-    let events = kubectl::run(&["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"])?;
-    ensure!(events.contains("NotEnoughNodes"), "{events}");
+    let events = ["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"];
+    kubectl::wait_words(&events, &["NotEnoughNodes"])?;
     kubectl::run(&["-n", ns, "delete", object])?;
     Ok(())
 }
