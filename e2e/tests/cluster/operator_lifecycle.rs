@@ -1,11 +1,12 @@
-//! Tests a cluster's lifecycle: creation, scale-out, a rolling update under load during which the
-//! operator dies, deletion with retained data, re-creation, and destruction. Also the
+//! Tests a cluster's lifecycle: creation, a rolling update under load during which the operator
+//! dies, scale-out, deletion with retained data, re-creation, and destruction. Also the
 //! deletion of a cluster's namespace, and a cluster on one node.
 
 pub mod own_cluster;
 mod rebuilt;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use curve_e2e::kubectl::{self, Namespace};
@@ -22,8 +23,9 @@ const HOST_PATH: &str = "/var/lib/curve-e2e-small";
 const LOG_PATH: &str = "/var/lib/curve-e2e-small-log";
 /// Another name for the operator's own image.
 const OTHER_IMAGE: &str = "localhost/curve:e2e-other";
+const CHUNKSERVERS: &str = "curve.io/node-set=disks";
 /// A line for each pod: UID, readiness, image, CPU request, and the time of its deletion.
-const ROLL_FIELDS: &str = "{range .items[*]}{.metadata.uid},\
+const ROLL_FIELDS: &str = "jsonpath={range .items[*]}{.metadata.uid},\
     {.status.conditions[?(@.type==\"Ready\")].status},{.spec.containers[0].image},\
     {.spec.containers[0].resources.requests.cpu},{.metadata.deletionTimestamp}{\"\\n\"}{end}";
 
@@ -96,27 +98,18 @@ spec:
 
 /// Waits until the operator has reconciled the current spec.
 fn wait_ready(ns: &str) -> Result<()> {
-    wait::until("the cluster to be ready", || {
-        let fields = "{.metadata.generation} {.status.observedGeneration} {.status.phase} \
-                      {.status.health} {.status.disks}";
-        let seen = kubectl::field(ns, OBJECT, fields).map_err(|error| error.to_string())?;
-        let words: Vec<&str> = seen.split(' ').collect();
-        match words.as_slice() {
-            [generation, observed, "Ready", "OK", _] if generation == observed => Ok(()),
-            _ => {
-                let conditions = "{.status.conditions[*].message}";
-                Err(format!(
-                    "{seen}: {}",
-                    kubectl::field(ns, OBJECT, conditions).unwrap_or_default()
-                ))
-            }
-        }
-    })
-}
-
-fn pods(ns: &str, jsonpath: &str) -> Result<String> {
-    let label = "curve.io/node-set=disks";
-    kubectl::run(&["-n", ns, "get", "pods", "-l", label, "-o", &format!("jsonpath={jsonpath}")])
+    let generation = kubectl::field(ns, OBJECT, "{.metadata.generation}")?;
+    let fields = [
+        ("{.status.observedGeneration}", generation.as_str()),
+        ("{.status.phase}", "Ready"),
+        ("{.status.health}", "OK"),
+    ];
+    for (path, wanted) in fields {
+        kubectl::wait_field(ns, OBJECT, path, wanted).with_context(|| {
+            kubectl::field(ns, OBJECT, "{.status.conditions[*].message}").unwrap_or_default()
+        })?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -128,25 +121,26 @@ fn a_cluster_lives_grows_changes_and_ends_as_its_spec_says() -> Result<()> {
 
     apply(ns, 3, &FIRST)?;
     wait_ready(ns)?;
-    let table = kubectl::run(&["-n", ns, "get", "curveclusters"])?;
-    ensure!(table.contains("3/3"), "{table}");
+    kubectl::wait_words(&["-n", ns, "get", "curveclusters"], &["3/3"])?;
+    let id = kubectl::field(ns, OBJECT, "{.status.clusterId}")?;
+    let sum = std::thread::scope(|scope| {
+        let stored = scope.spawn(|| store_something(ns));
+        roll(ns).and(stored.join().expect("it does not panic"))
+    })?;
+
     let directory = Directory::create("scale-out")?;
     let prometheus = crate::monitoring::from_example(&directory.path, ns, "small")?;
-    let sum = store_something(ns)?;
-    let id = kubectl::field(ns, OBJECT, "{.status.clusterId}")?;
-
     let scraped = |count: u32| {
         prometheus.wait_for(&format!("sum(up{{curve_cluster='{ns}/small'}}) == {count}"))
     };
+    scrub_in_windows(ns)?;
     scraped(6)?;
-    apply(ns, 4, &FIRST)?;
+    apply(ns, 4, &SECOND)?;
     kubectl::wait_field(ns, OBJECT, "{.status.disks}", "4/4")?;
     wait_ready(ns)?;
     scraped(7)?;
     drop(prometheus);
 
-    scrub_in_windows(ns)?;
-    roll(ns)?;
     keep_and_return(ns, &id)?;
     find_it_again(ns, &sum)?;
     destroy(ns)
@@ -188,14 +182,19 @@ fn roll(ns: &str) -> Result<()> {
     let own = "{.spec.template.spec.containers[0].image}";
     let own = kubectl::field(RELEASE_NAMESPACE, deployment, own)?;
     on_every_node(&["images", "tag", "--force", &own, OTHER_IMAGE])?;
-    apply(ns, 4, &SECOND)?;
-    let mut updated = BTreeSet::new();
-    wait_rolled(ns, &mut updated, 1)?;
-    kill_leading_operator()?;
-    (2..=4).try_for_each(|count| wait_rolled(ns, &mut updated, count))?;
+    apply(ns, 3, &SECOND)?;
+    std::thread::scope(|scope| {
+        // The operator's Lease expires while the first pod restarts.
+        let killed = scope.spawn(|| {
+            let events = ["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"];
+            kubectl::wait_words(&events, &["Ready", "RollingUpdate"])?;
+            kill_leading_operator()
+        });
+        let mut updated = BTreeSet::new();
+        let rolled = (1..=3).try_for_each(|count| wait_rolled(ns, &mut updated, count));
+        rolled.and(killed.join().expect("it does not panic"))
+    })?;
     wait_ready(ns)?;
-    let events = kubectl::run(&["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"])?;
-    ensure!(events.contains("RollingUpdate") && events.contains("Ready"), "{events}");
     let label = "app.kubernetes.io/component=mds";
     let image = "jsonpath={.items[*].spec.containers[0].image}";
     let images = kubectl::run(&["-n", ns, "get", "pods", "-l", label, "-o", image])?;
@@ -206,8 +205,9 @@ fn roll(ns: &str) -> Result<()> {
 /// Waits until `count` chunkservers have been ready with the second version, and adds their UIDs to
 /// `updated`. Fails if two are being replaced together. A probe that times out is no replacement.
 fn wait_rolled(ns: &str, updated: &mut BTreeSet<String>, count: usize) -> Result<()> {
+    let get = ["-n", ns, "get", "pods", "-l", CHUNKSERVERS, "-o", ROLL_FIELDS];
     wait::until(&format!("{count} updated chunkservers"), || {
-        let seen = pods(ns, ROLL_FIELDS).map_err(|error| error.to_string())?;
+        let seen = kubectl::run(&get).map_err(|error| error.to_string())?;
         let mut present = 0;
         for line in seen.lines() {
             let [uid, ready, image, cpu, ""] = Vec::from_iter(line.split(','))[..] else {
@@ -219,7 +219,7 @@ fn wait_rolled(ns: &str, updated: &mut BTreeSet<String>, count: usize) -> Result
             present += usize::from(image != OTHER_IMAGE || updated.contains(uid));
         }
         match present {
-            0..3 => Ok(Err(anyhow!("several chunkservers are replaced together: {seen}"))),
+            0..2 => Ok(Err(anyhow!("several chunkservers are replaced together: {seen}"))),
             _ if updated.len() >= count => Ok(Ok(())),
             _ => Err(seen),
         }
@@ -234,9 +234,14 @@ pub fn leading_operator() -> Result<String> {
 /// Kills the leading operator before it can release its Lease, deletes its pod, and waits for the
 /// other replica to take over.
 pub fn kill_leading_operator() -> Result<()> {
-    let leader = leading_operator()?;
-    let killed = engine::kill_in_pod("curve-operator", &leader)?;
-    ensure!(killed == 1, "killed {killed} processes of {leader}, expected 1");
+    // A leader that has missed a renewal exits, and its name may stay in the Lease.
+    let leader = wait::until("a running leader of the operator", || {
+        let leader = leading_operator().map_err(|error| error.to_string())?;
+        match engine::kill_in_pod("curve-operator", &leader) {
+            Ok(1..) => Ok(leader),
+            other => Err(format!("{leader}: {other:?}")),
+        }
+    })?;
     let now = ["--grace-period=0", "--force", "--wait=false"];
     let delete = ["-n", RELEASE_NAMESPACE, "delete", "pod", &leader];
     kubectl::run(&[&delete[..], &now].concat())?;
@@ -271,11 +276,7 @@ fn scrub_in_windows(ns: &str) -> Result<()> {
 /// Without a `deletionPolicy`, deletion retains the data, and a re-created cluster reuses it.
 fn keep_and_return(ns: &str, id: &str) -> Result<()> {
     kubectl::run(&["-n", ns, "delete", OBJECT])?;
-    wait::until("the pods to stop", || match pods(ns, "{.items[*].metadata.name}") {
-        Ok(names) if names.is_empty() => Ok(()),
-        Ok(names) => Err(names),
-        Err(error) => Err(error.to_string()),
-    })?;
+    kubectl::wait_empty(&["-n", ns, "get", "pods", "-l", CHUNKSERVERS, "-o", "name"])?;
     apply(ns, 3, &SECOND)?;
     kubectl::wait_field(ns, OBJECT, "{.status.phase}", "Failed")?;
     let message =
@@ -290,44 +291,34 @@ fn keep_and_return(ns: &str, id: &str) -> Result<()> {
 
 /// With `deletionPolicy: Destroy`, deletion leaves neither PersistentVolumes nor host directories.
 fn destroy(ns: &str) -> Result<()> {
+    ensure!(!host_directories(ns)?.is_empty(), "the nodes have no directory of the cluster");
     let patch = r#"{"spec":{"deletionPolicy":"Destroy","destroyConfirmation":"small"}}"#;
     kubectl::run(&["-n", ns, "patch", OBJECT, "--type=merge", "-p", patch])?;
     kubectl::run(&["-n", ns, "delete", OBJECT])?;
     let label = format!("curve.io/cluster-namespace={ns}");
-    wait::until("the volumes to go", || {
-        match kubectl::run(&["get", "pv", "-l", &label, "-o", "name"]) {
-            Ok(names) if names.is_empty() => Ok(()),
-            Ok(names) => Err(names),
-            Err(error) => Err(error.to_string()),
+    kubectl::wait_empty(&["get", "pv", "-l", &label, "-o", "name"])?;
+    let left = host_directories(ns)?;
+    ensure!(left.is_empty(), "left on the nodes: {left:?}");
+    kubectl::wait_empty(&["-n", RELEASE_NAMESPACE, "get", "secrets", "-l", &label, "-o", "name"])?;
+    wait::until("the Secrets to be deleted", || {
+        match kubectl::run(&["-n", ns, "get", "secrets", "-o", "name"]) {
+            Ok(names) if !names.contains("small-") => Ok(()),
+            other => Err(format!("{other:?}")),
         }
-    })?;
-    kubectl::apply(&format!(
-        "apiVersion: v1
-kind: Pod
-metadata: {{name: look, namespace: {ns}}}
-spec:
-  restartPolicy: Never
-  nodeSelector: {{kubernetes.io/hostname: node1}}
-  containers:
-  - name: look
-    image: localhost/curve-test:dev
-    imagePullPolicy: Never
-    command: [sh, -c, \"ls -A /host /log\"]
-    volumeMounts: [{{name: host, mountPath: /host}}, {{name: log, mountPath: /log}}]
-  volumes:
-  - {{name: host, hostPath: {{path: {HOST_PATH}}}}}
-  - {{name: log, hostPath: {{path: {LOG_PATH}}}}}
-"
-    ))?;
-    kubectl::wait_field(ns, "pod/look", "{.status.phase}", "Succeeded")?;
-    let left = kubectl::run(&["-n", ns, "logs", "look"])?;
-    ensure!(!left.contains(ns), "left on node1: {left}");
-    let kept =
-        kubectl::run(&["-n", RELEASE_NAMESPACE, "get", "secrets", "-l", &label, "-o", "name"])?;
-    ensure!(kept.is_empty(), "{kept}");
-    let secrets = kubectl::run(&["-n", ns, "get", "secrets", "-o", "name"])?;
-    ensure!(!secrets.contains("small-"), "{secrets}");
-    Ok(())
+    })
+}
+
+/// The cluster's directories for data and logs that exist on any node.
+fn host_directories(ns: &str) -> Result<Vec<PathBuf>> {
+    let cluster = Cluster::open()?;
+    let mut paths = Vec::new();
+    for index in 1..=cluster.node_count()? {
+        for base in [HOST_PATH, LOG_PATH] {
+            paths.push(cluster.node_path(&node::name(index), format!("{base}/{ns}-small"))?);
+        }
+    }
+    paths.retain(|path| path.exists());
+    Ok(paths)
 }
 
 #[test]

@@ -96,10 +96,5 @@ fn lose_objects(ns: &str) -> Result<()> {
     let own = format!("curve.io/cluster-namespace={ns}");
     kubectl::run(&["-n", RELEASE_NAMESPACE, "delete", "secrets,pv", "-l", &own])?;
     kubectl::run(&["delete", &volume])?;
-    wait::until("the Services to be collected", || {
-        match kubectl::run(&["-n", ns, "get", "services,pdb", "-o", "name"]) {
-            Ok(left) if left.is_empty() => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })
+    kubectl::wait_empty(&["-n", ns, "get", "services,pdb", "-o", "name"])
 }
