@@ -149,21 +149,29 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
         outlives_its_metaservers(ns)?;
         outlives_its_agents(ns)
     })?;
-    bucket::destroy(ns, &server)?;
     is_measured(ns)?;
     if is_long() {
+        bucket::is_consistent(ns)?;
         kubectl::exec(ns, "one", "rm /data/large")?;
         keeps_its_promises(ns, ["one", "two"], 1)?;
     }
 
+    std::thread::scope(|scope| {
+        let in_pool = scope.spawn(|| delete_users(ns));
+        bucket::destroy(ns, &server).and(in_pool.join().expect("it does not panic"))
+    })?;
+    bucket::keeps_its_name(ns, &server.endpoint())?;
+    delete(ns, "curvecluster", &["files"])
+}
+
+/// Deletes the pods, claims and static volumes of the file system `shared`, and its StorageClass.
+fn delete_users(ns: &str) -> Result<()> {
     delete(ns, "pod", &[&BY_HAND[..], &["one", "two"]].concat())?;
     delete(ns, "pvc", &[&BY_HAND[..], &["shared"]].concat())?;
     for name in BY_HAND {
         kubectl::run(&["delete", "pv", &format!("{ns}-{name}")])?;
     }
-    kubectl::run(&["delete", "storageclass", ns])?;
-    bucket::keeps_its_name(ns, &server.endpoint())?;
-    delete(ns, "curvecluster", &["files"])
+    kubectl::run(&["delete", "storageclass", ns]).map(drop)
 }
 
 /// Uses the file system `shared`, which stores its blocks in a pool.
@@ -188,11 +196,16 @@ fn use_in_pool(ns: &str, directory: &Directory) -> Result<()> {
     shares(ns)?;
     claims::have_snapshots_limits_and_readers(ns)?;
     is_limited(ns)?;
-    gives_a_part_to_a_group(ns)?;
     kubectl::apply(&secret(ns, "keys", KEYS))?;
     let server = S3Server::start(&directory.path, S3_ADDRESS, KEYS)?;
-    crate::training::imports_and_exports(ns, directory, &server.endpoint())?;
-    has_a_tenant_until_it_is_deleted(ns)
+    std::thread::scope(|scope| {
+        let others = scope.spawn(|| {
+            gives_a_part_to_a_group(ns)?;
+            has_a_tenant_until_it_is_deleted(ns)
+        });
+        let exported = crate::training::imports_and_exports(ns, directory, &server.endpoint());
+        exported.and(others.join().expect("it does not panic"))
+    })
 }
 
 fn shares(ns: &str) -> Result<()> {
@@ -238,8 +251,9 @@ fn is_limited(ns: &str) -> Result<()> {
 /// `fsGroup`.
 fn gives_a_part_to_a_group(ns: &str) -> Result<()> {
     kubectl::exec(ns, "one", "mkdir -m 700 /data/part && touch /data/part/old")?;
-    let path = kubectl::exec(ns, "whole", "cd /data && echo /volumes/$(ls volumes)/part")?;
-    kubectl::apply(&by_hand(ns, "part", Some(path.trim()), "ReadWriteMany", "noatime"))?;
+    let path = kubectl::exec(ns, "whole", "ls -d /data/volumes/*/part")?;
+    let path = path.trim().trim_start_matches("/data");
+    kubectl::apply(&by_hand(ns, "part", Some(path), "ReadWriteMany", "noatime"))?;
     workload::pod_of_user(ns, "part", "part", 1000, 2000)?;
     workload::wait_running(ns, "part")?;
     let seen = kubectl::exec(ns, "part", "echo more >>/data/old && touch /data/new && ls /data")?;

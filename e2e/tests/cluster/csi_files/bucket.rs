@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use curve_e2e::length::is_long;
 use curve_e2e::s3_proxy::with_wrong_clock;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::{kubectl, wait, workload};
@@ -23,24 +22,30 @@ pub fn fill(ns: &str, dir: &Path) -> Result<S3Server> {
     kubectl::apply(&secret(ns, SECRET, KEYS))?;
     let server = S3Server::start(dir, ADDRESS, KEYS)?;
     server.make_bucket("files")?;
-    unusable_buckets_are_refused(ns, dir, &server.endpoint())?;
     may_be_in_a_bucket(ns, &server.endpoint())?;
     ensure!(server.objects("files")?.len() == 1);
     drop(server);
     let server = S3Server::start(dir, ADDRESS, NEW_KEYS)?;
+    kubectl::apply(&secret(ns, SECRET, NEW_KEYS))?;
+    // Meanwhile the operator's next round reads the Secret.
+    unusable_buckets_are_refused(ns, dir, &server.endpoint())?;
     takes_new_keys(ns)?;
     is_restored_from_its_bucket(ns, &server.endpoint())?;
     is_warmed_up(ns)?;
+    // The status is current without a wait, because the warm-up has changed the spec.
+    wait_message(ns, "archive", "MetadataCopied", "every 1h, keeping 99")?;
     Ok(server)
 }
 
-pub fn destroy(ns: &str, server: &S3Server) -> Result<()> {
-    if is_long() {
-        for (pod, node) in READERS {
-            workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
-        }
-        keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
+/// Checks consistency between pods of `archive` on two nodes.
+pub fn is_consistent(ns: &str) -> Result<()> {
+    for (pod, node) in READERS {
+        workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
     }
+    keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)
+}
+
+pub fn destroy(ns: &str, server: &S3Server) -> Result<()> {
     is_destroyed_once_unused(ns)?;
     server.wait_empty("files")
 }
@@ -83,7 +88,7 @@ spec:
 }
 
 fn unusable_buckets_are_refused(ns: &str, dir: &Path, endpoint: &str) -> Result<()> {
-    let read_only = S3Server::start_read_only(&dir.join("read-only"), READ_ONLY_ADDRESS, KEYS)?;
+    let read_only = S3Server::start_read_only(&dir.join("read-only"), READ_ONLY_ADDRESS, NEW_KEYS)?;
     read_only.make_bucket("files")?;
     let (denying, late) = (&*read_only.endpoint(), &*with_wrong_clock(ADDRESS)?);
     kubectl::apply(&secret(ns, "wrong", ["curve", "guessed"]))?;
@@ -118,7 +123,6 @@ fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
 
 /// A mounted file system picks up new S3 keys from the Secret.
 fn takes_new_keys(ns: &str) -> Result<()> {
-    kubectl::apply(&secret(ns, SECRET, NEW_KEYS))?;
     wait::until("a write with the new keys", || {
         let write = "dd if=/dev/zero of=/data/more bs=64k count=1 conv=fsync";
         kubectl::exec(ns, "archivist", write).map(drop).map_err(|error| error.to_string())
@@ -138,7 +142,6 @@ fn is_restored_from_its_bucket(ns: &str, endpoint: &str) -> Result<()> {
     workload::pod(ns, "restored", "restored", "Filesystem", None)?;
     workload::wait_running(ns, "restored")?;
     ensure!(kubectl::exec(ns, "restored", "cat /data/volumes/*/file")? == "kept\n".repeat(9999));
-    wait_message(ns, "archive", "MetadataCopied", "every 1h, keeping 99")?;
     delete(ns, "pod", &["restored"])?;
     delete(ns, "pvc", &["restored"])?;
     kubectl::run(&["delete", "pv", &format!("{ns}-restored")])?;
