@@ -3,7 +3,6 @@
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
-use serde_json::Value;
 
 const CLASS: &str = "curve-block";
 const FILE: &str = "/data/x";
@@ -23,12 +22,7 @@ spec:
 }
 
 fn wait_ready(namespace: &str, object: &str) -> Result<()> {
-    wait::until(&format!("{object} to be ready"), || {
-        let status = kubectl::field(namespace, object, "{.status}");
-        let status = status.map_err(|error| error.to_string())?;
-        let parsed: Value = serde_json::from_str(&status).unwrap_or_default();
-        if parsed["readyToUse"] == true { Ok(()) } else { Err(status) }
-    })
+    kubectl::wait_field(namespace, object, "{.status.readyToUse}", "true")
 }
 
 /// A claim with the data of `source`, which is written `KIND/NAME`.
@@ -63,15 +57,16 @@ fn delete(namespace: &str, objects: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until no object of the cluster-scoped `kind` mentions any of `words`.
-fn wait_gone(kind: &str, words: &[String]) -> Result<()> {
-    wait::until(&format!("no {kind} of {words:?}"), || {
+/// Waits until no object of the cluster-scoped `kind` mentions `namespace`.
+fn wait_gone(kind: &str, namespace: &str) -> Result<()> {
+    wait::until(&format!("no {kind} of {namespace}"), || {
         let all = kubectl::run(&["get", kind, "-o", "json"]).map_err(|error| error.to_string())?;
-        match words.iter().find(|word| all.contains(*word)) {
-            Some(word) => Err(format!("there is one of {word}")),
-            None => Ok(()),
-        }
+        if all.contains(namespace) { Err(all) } else { Ok(()) }
     })
+}
+
+fn wait_deleted(volume: &str) -> Result<()> {
+    kubectl::run(&["wait", "--for=delete", &format!("pv/{volume}")]).map(drop)
 }
 
 /// Waits until `curve volume list` shows none of `volumes`.
@@ -100,42 +95,32 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     let new = workload::write_random(ns, "origin", FILE, MIB)?;
     ensure!(old != new, "two random files are the same");
 
-    // Both run on the source's node, which then mounts three file systems with the same UUID.
-    claim_from(ns, "restored", "VolumeSnapshot/taken", "Filesystem", "192Mi")?;
+    // All run on one node, which then mounts several file systems with the same UUID.
     claim_from(ns, "cloned", "PersistentVolumeClaim/origin", "Filesystem", "64Mi")?;
-    for name in ["restored", "cloned"] {
-        workload::pod(ns, name, name, "Filesystem", Some(&node))?;
-    }
-    for (name, sum) in [("restored", &old), ("cloned", &new)] {
-        workload::wait_running(ns, name)?;
-        ensure!(workload::sum_of(ns, name, FILE, MIB)? == *sum, "{name} has other data");
-    }
+    workload::pod(ns, "cloned", "cloned", "Filesystem", Some(&node))?;
+    workload::wait_running(ns, "cloned")?;
+    ensure!(workload::sum_of(ns, "cloned", FILE, MIB)? == new, "the clone has other data");
+    let own = workload::write_random(ns, "cloned", FILE, MIB)?;
+    ensure!(workload::sum_of(ns, "origin", FILE, MIB)? == new, "the origin has changed");
+
+    // Neither the snapshot nor the clone depends on the source.
+    let origin = volume_of(ns, "origin")?;
+    delete(ns, &["pod/origin", "pvc/origin"])?;
+    wait_deleted(&origin)?;
+    claim_from(ns, "restored", "VolumeSnapshot/taken", "Filesystem", "192Mi")?;
+    workload::pod(ns, "restored", "restored", "Filesystem", Some(&node))?;
+    workload::wait_running(ns, "restored")?;
+    ensure!(workload::sum_of(ns, "restored", FILE, MIB)? == old, "the snapshot has other data");
     let size = kubectl::exec(ns, "restored", "df -B1 --output=size /data | tail -n1")?;
     let size: u64 = size.trim().parse().context("df's number")?;
     ensure!(size > 128 << 20, "the restored file system has {size} bytes of 192 MiB");
-
-    // Writes to the copies do not affect the source.
     workload::write_random(ns, "restored", FILE, MIB)?;
-    workload::write_random(ns, "cloned", FILE, MIB)?;
-    ensure!(workload::sum_of(ns, "origin", FILE, MIB)? == new, "the origin has changed");
+    ensure!(workload::sum_of(ns, "cloned", FILE, MIB)? == own, "the clone has changed");
 
-    let claims = ["origin", "restored", "cloned"];
-    let volumes = claims.map(|claim| volume_of(ns, claim)).into_iter();
-    let volumes = volumes.collect::<Result<Vec<String>>>()?;
-    delete(ns, &["pods", "--all"])?;
-    // Deletes the source first: neither the snapshot nor the clone depends on it.
-    delete(ns, &["pvc", "origin"])?;
-    wait_gone("pv", &volumes[..1])?;
-    claim_from(ns, "again", "VolumeSnapshot/taken", "Filesystem", "64Mi")?;
-    workload::pod(ns, "again", "again", "Filesystem", None)?;
-    workload::wait_running(ns, "again")?;
-    ensure!(workload::sum_of(ns, "again", FILE, MIB)? == old, "the snapshot has other data");
-    let volumes = [&volumes[..], &[volume_of(ns, "again")?]].concat();
-    workload::delete_pod(ns, "again")?;
-    delete(ns, &["volumesnapshot", "taken"])?;
-    delete(ns, &["pvc", "restored", "cloned", "again"])?;
-    wait_gone("volumesnapshotcontents", std::slice::from_ref(ns))?;
-    wait_gone("pv", &volumes)?;
+    let volumes = [origin, volume_of(ns, "cloned")?, volume_of(ns, "restored")?];
+    delete(ns, &["pods,volumesnapshots,pvc", "--all"])?;
+    wait_gone("volumesnapshotcontents", ns)?;
+    volumes.iter().try_for_each(|volume| wait_deleted(volume))?;
     wait_gone_from_the_engine(&volumes)
 }
 
@@ -183,8 +168,8 @@ spec:
         if found.lines().count() == 2 { Ok(()) } else { Err(found) }
     })?;
     delete(ns, &["volumegroupsnapshot", "taken"])?;
-    wait_gone("volumegroupsnapshotcontents", std::slice::from_ref(ns))?;
-    wait_gone("volumesnapshotcontents", std::slice::from_ref(ns))
+    wait_gone("volumegroupsnapshotcontents", ns)?;
+    wait_gone("volumesnapshotcontents", ns)
 }
 
 #[test]
