@@ -77,24 +77,24 @@ fn check_roles(directory: &Directory, user: &str) -> Result<()> {
     kubectl::apply(&manual::read("examples/monitoring/roles.yaml")?)?;
     let as_user =
         |args, words| says(directory, &format!("--cluster curve/demo --as {user} {args}"), words);
-    let bind = |role: &str| -> Result<()> {
+    let bind = |role: &str, secret: &str| -> Result<()> {
         manual::run(&format!(
             "kubectl -n curve create rolebinding {user}-{role} --role curve-demo-{role} --user {user}"
         ))?;
         // The API server authorizes from a cache.
-        let secret = format!("secret/demo-{role}-tls");
+        let secret = format!("secret/{secret}");
         kubectl::wait_words(
             &["-n", "curve", "--as", user, "auth", "can-i", "get", &secret],
             &["yes"],
         )
     };
     as_user("status", &["forbidden", "demo-viewer-tls", "exit 1"])?;
-    bind("viewer")?;
+    bind("viewer", "demo-viewer-tls")?;
     for args in ["status", "top", "volume list"] {
         as_user(args, &["exit 0"])?;
     }
     as_user("volume delete none", &["role viewer may not", "exit 1"])?;
-    bind("admin")?;
+    bind("admin", "demo-admin")?;
     as_user("volume delete none", &["exit 0"])?;
     manual::run(&format!("kubectl -n curve delete rolebinding {user}-viewer {user}-admin"))
         .map(drop)
