@@ -222,8 +222,8 @@ fn mounts_and_devices_that_end_with_their_agent_report_a_loss() -> Result<()> {
     playground.stop()
 }
 
+/// Only the long form waits long enough to show that an outage alone fails no write.
 #[test]
-#[ignore = "long"]
 fn volume_io_waits_for_a_stopped_cluster_and_fails_once_it_is_deleted() -> Result<()> {
     /// Longer than the agent needs to notice a deleted cluster.
     const NOTICED: Duration = Duration::from_secs(100);
@@ -237,11 +237,12 @@ fn volume_io_waits_for_a_stopped_cluster_and_fails_once_it_is_deleted() -> Resul
 
     let mut dd = Command::new("dd");
     dd.args(["if=/dev/zero", "bs=4k", "count=1", "oflag=direct", &format!("of={}", device.trim())]);
-    let mut write = Process(dd.spawn()?);
-    thread::sleep(NOTICED);
-    ensure!(write.0.try_wait()?.is_none(), "an outage failed the write");
+    // Not a `Process`: no signal ends a write that waits, but the end of the agent and holder does.
+    let mut write = dd.spawn()?;
+    thread::sleep(short_or_long(Duration::ZERO, NOTICED));
+    ensure!(write.try_wait()?.is_none(), "an outage failed the write");
     fs::remove_dir_all(node.at("connections"))?;
-    ensure!(!wait::exit(&mut write.0)?.success(), "the write succeeded without a cluster");
+    ensure!(!wait::exit(&mut write)?.success(), "the write succeeded without a cluster");
     node.detach_all()
 }
 
