@@ -115,7 +115,7 @@ fn relocation_resumes_whenever_the_usage_returns_to_its_level() {
     for _ in 0..2 {
         checkpoint(&store).expect("checkpoint");
         std::thread::sleep(LONGER_THAN_RETRY);
-        let missing = RING / 16 * DEFAULT - store.usage().wal_bytes_used;
+        let missing = (RING / 16 * DEFAULT).saturating_sub(store.usage().wal_bytes_used);
         write_dead(&store, missing + (128 << 10));
         wait_until("the relocation", || store.usage().log_sixteenths() < DEFAULT);
     }

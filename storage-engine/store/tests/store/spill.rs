@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::rig::ring::{
     LONGER_THAN_RETRY, NEVER, RING, after_each_crash, assert_log, compact, create, disk, open_from,
-    write_dead,
+    relocate_down_to, write_dead,
 };
 use crate::rig::{
     append, at, checkpoint, checkpoint_at, chunk, durable, entry, entry_of, open_with,
@@ -233,8 +233,11 @@ fn a_disk_beyond_its_capacity_keeps_the_blocks_for_a_flush_and_spills_once_a_rep
     store.request_wal_usage(RING / 2);
     std::thread::sleep(LONGER_THAN_RETRY);
     assert_eq!((store.failure().is_none(), store.usage().wal_bytes_spilled), (true, 0));
+    assert!(store.is_wal_space_requested());
     durable(|done| store.remove_group(CopysetId(2), done)).expect("remove");
-    compact(&store, RING / 8);
+    checkpoint(&store).expect("checkpoint");
+    relocate_down_to(&store, RING / 4);
+    assert_eq!(store.usage().wal_bytes_spilled, ONE_SPILL[1]);
     assert_log(&store, 0, &log_with_largest_entry());
 }
 

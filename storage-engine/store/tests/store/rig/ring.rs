@@ -6,7 +6,7 @@ use std::time::Duration;
 use curve_store::{Group, LogEntry, SimDisk, Store};
 use curve_types::CopysetId;
 
-use super::{append, checkpoint, durable, entry, open_with, relocating_from, sim, wait_until};
+use super::{checkpoint, durable, entry, open_with, relocating_from, sim, wait_until};
 
 pub const RING: u64 = 8 << 20;
 /// A level of `log_relocate_from` that is never reached.
@@ -26,11 +26,13 @@ pub fn create(store: &Store, id: u32) -> Group {
     durable(|done| store.create_group(CopysetId(id), done)).expect("create")
 }
 
-/// Writes this many bytes of dead records, with a group that is then removed.
+/// Writes this many bytes of dead records, with a group that is then removed. One append takes them
+/// all: an idle mark after each entry would overfill the ring.
 pub fn write_dead(store: &Store, bytes: u64) {
     const LEN: u64 = 60_001;
     let group = create(store, 99);
-    (0..bytes / LEN).for_each(|index| append(&group, &entry(1, index, LEN as usize)));
+    let entries = (0..bytes / LEN).map(|index| entry(1, index, LEN as usize)).collect();
+    durable(|done| group.append(entries, done)).expect("append");
     durable(|done| store.remove_group(group.id(), done)).expect("remove");
 }
 
@@ -45,7 +47,13 @@ pub fn assert_log(store: &Store, id: u32, expected: &[LogEntry]) {
 pub fn compact(store: &Store, live_bytes: u64) {
     checkpoint(store).expect("checkpoint");
     let target = live_bytes + RING / 8;
+    assert!(!store.is_wal_space_requested(), "an earlier request races with the next check");
     assert!(store.usage().wal_bytes_used > target, "there is nothing to free");
+    relocate_down_to(store, target);
+}
+
+/// Requests WAL space until at most `target` bytes are in use.
+pub fn relocate_down_to(store: &Store, target: u64) {
     wait_until("the relocation", || {
         store.request_wal_usage(target);
         !store.is_wal_space_requested()
