@@ -2,6 +2,7 @@
 //! blocks have the checksum of zeroes, which is what a sparse file returns for them.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, CopysetId, VolumeId};
 
@@ -51,7 +52,10 @@ pub fn write(apply: &Apply<'_>, key: ChunkKey, indexes: &[u16]) -> Result<(), St
 /// its first `blocks_each` blocks allocated and scattered. No block may be in use. The device has
 /// format 1 afterwards.
 pub fn fill(disk: Arc<dyn Disk>, chunks: u32, blocks_each: u16) -> Result<(), StoreError> {
-    let (store, groups) = Store::open(disk, StoreOptions::default())?;
+    // Background work would take blocks that are claimed below.
+    let quiet =
+        StoreOptions { prezero: false, defragment_after: Duration::MAX, ..StoreOptions::default() };
+    let (store, groups) = Store::open(disk, quiet)?;
     let checkpoint = || store.core().await_done(|done| store.checkpoint(done));
     store.allow_pages();
     checkpoint()?;

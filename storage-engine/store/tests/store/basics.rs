@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::rig::{
-    Blob, chunk, durable, entry, entry_of, open, open_with, options, sim, wait_until,
+    Blob, chunk, durable, entry, entry_of, open, open_with, options, sim, unmarked, wait_until,
 };
 use bytes::Bytes;
 use curve_store::{Commits, LogPosition, LogState, StateProvider, StoreError, StoreOptions, Vote};
@@ -161,7 +161,7 @@ fn reopening_changes_nothing() {
     durable(|done| group.append((0..9).map(|i| entry(1, i, 300)).collect(), done)).expect("append");
     drop((group, store));
     for _ in 0..40 {
-        let (store, found) = open(&disk);
+        let (store, found) = open_with(&disk, unmarked(options()));
         assert_eq!(found[0].log_state.last.map(|p| p.index), Some(8));
         assert_eq!(found[0].group.entries(0..9, 9999).expect("read").len(), 9);
         assert!(store.usage().wal_bytes_used < ByteSize(256 << 10).0);
@@ -197,9 +197,7 @@ fn a_view_is_unchanged_by_overwrites() {
 #[test]
 fn commit_latency_includes_a_hanging_commit() {
     let disk = sim(64 << 20, 1 << 20);
-    // Prevents idle marks, which would count as commits.
-    let idle_mark_after = Duration::from_secs(3600);
-    let (store, _) = open_with(&disk, StoreOptions { idle_mark_after, ..options() });
+    let (store, _) = open_with(&disk, unmarked(options()));
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let before = store.commits();
     assert!(before.mean_since(&Commits::default()).is_some());

@@ -240,6 +240,9 @@ fn a_mounted_disk_is_refused_and_an_open_one_cannot_be_mounted() {
     let opened = FileDisk::open(&device.0).map(drop).map_err(|error| error.kind());
     run("umount", &[], &mounted);
     assert_eq!(opened, Err(std::io::ErrorKind::ResourceBusy));
+    // This also detaches the copies of the mount in namespaces that were created meanwhile.
+    std::fs::remove_dir(&mounted).expect("remove the mount point");
+    std::fs::create_dir(&mounted).expect("a mount point");
     let _disk = device.open();
     let mount = Command::new("mount").arg(&device.0).arg(&mounted).output().expect("mount");
     if mount.status.success() {

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::rig::{durable, entry, options, sim};
 use curve_store::{DeviceState, Disk, FileDisk, FormatOptions, SimDisk, Store, format, inspect};
@@ -145,14 +145,19 @@ fn random_garbage_over_a_device_never_panics() {
 
 #[test]
 fn a_device_that_is_about_to_be_released_is_waited_for() {
+    /// How long an open waits for the device.
+    const PATIENCE: Duration = Duration::from_secs(3);
     let dir = tempfile::tempdir().expect("dir");
     let path = dir.path().join("device");
     let disk = FileDisk::open_or_create(&path, 64 << 20).expect("create");
     std::thread::scope(|threads| {
+        let began = Instant::now();
         let next = threads.spawn(|| FileDisk::open(&path).map(|_| ()));
         std::thread::sleep(Duration::from_millis(300));
         drop(disk);
-        next.join().expect("no panic").expect("released");
+        let is_late = began.elapsed() >= PATIENCE;
+        let opened = next.join().expect("no panic");
+        assert!(opened.is_ok() || is_late, "{opened:?}");
     });
 }
 

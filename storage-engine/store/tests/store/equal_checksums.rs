@@ -3,14 +3,13 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::time::Duration;
 
 use curve_store::{LogEntry, SimDisk, StoreOptions};
 use curve_types::{CopysetId, VolumeId, crc32c};
 
 use crate::rig::{
     append, blocks_with_one_crc, checkpoint, checkpoint_at, chunk, durable, entry_of, open_with,
-    options, sim_small,
+    options, sim_small, unmarked,
 };
 
 const GROUP: CopysetId = CopysetId(1);
@@ -18,8 +17,7 @@ const DATA_BLOCKS: u32 = 2_000;
 
 /// The store writes nothing by itself, and reads entries from the disk.
 fn quiet() -> StoreOptions {
-    let idle_mark_after = Duration::from_secs(3600);
-    StoreOptions { idle_mark_after, log_cache_bytes_max: 0, prezero: false, ..options() }
+    unmarked(StoreOptions { log_cache_bytes_max: 0, prezero: false, ..options() })
 }
 
 fn disk() -> Arc<SimDisk> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::rig::ring::NEVER;
 use crate::rig::{
     Blob, HANG_TIMEOUT, chunk, durable, each_format, entry, impatient, open, open_with, options,
-    put, sim, sim_small, wait_for_mark, wait_until,
+    put, sim, sim_small, unmarked, wait_for_mark, wait_until,
 };
 use bytes::Bytes;
 use curve_store::{LogPosition, StateProvider, StoreError, StoreOptions, Vote};
@@ -19,7 +19,7 @@ const SIZE: u64 = 64 << 20;
 #[test]
 fn a_full_wal_rejects_appends_until_a_purge() {
     let disk = sim(SIZE, 1 << 20);
-    let (store, _) = open_with(&disk, impatient(options()));
+    let (store, _) = open_with(&disk, impatient(unmarked(options())));
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let pressed = Arc::new(AtomicUsize::new(0));
     let count = pressed.clone();
@@ -250,17 +250,16 @@ fn readers_see_whole_blocks_while_writer_and_checkpoints_run() {
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let key = chunk(VolumeId::random(), 0);
     let stop = Arc::new(AtomicBool::new(false));
+    let reads = Arc::new(AtomicUsize::new(0));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (group, stop) = (group.clone(), stop.clone());
+            let (group, stop, reads) = (group.clone(), stop.clone(), reads.clone());
             std::thread::spawn(move || {
-                let mut reads = 0;
                 while !stop.load(Ordering::Relaxed) {
                     let bytes = group.read(key, 0, 1 << 20).expect("read");
                     assert!(bytes.chunks(4096).all(|block| block.iter().all(|b| *b == block[0])));
-                    reads += 1;
+                    reads.fetch_add(1, Ordering::Relaxed);
                 }
-                reads
             })
         })
         .collect();
@@ -272,12 +271,14 @@ fn readers_see_whole_blocks_while_writer_and_checkpoints_run() {
             .expect("write");
         drop(apply);
         if round % 20 == 0 {
+            let before = reads.load(Ordering::Relaxed);
             crate::rig::checkpoint(&store).expect("checkpoint");
+            let has_failed = || readers.iter().any(std::thread::JoinHandle::is_finished);
+            wait_until("a read", || reads.load(Ordering::Relaxed) > before || has_failed());
         }
     }
     stop.store(true, Ordering::Relaxed);
-    let reads: i32 = readers.into_iter().map(|r| r.join().expect("reader")).sum();
-    assert!(reads > 10, "{reads}");
+    readers.into_iter().for_each(|reader| reader.join().expect("reader"));
 }
 
 #[test]

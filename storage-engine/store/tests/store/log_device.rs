@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::rig::{HANG_TIMEOUT, chunk, durable, entry_of, format_options};
+use crate::rig::{HANG_TIMEOUT, chunk, durable, entry_of, format_options, unmarked};
 use curve_store::{
     DeviceState, Disk, LogEntry, SimDisk, Store, StoreError, StoreOptions, check_blank_log,
     erase_with_log, format, format_with_log, inspect, with_log,
@@ -50,8 +50,7 @@ fn open(data: &Arc<SimDisk>, log: &Arc<SimDisk>) -> Opened {
 
 /// Opens a store that writes no mark when it is idle.
 fn open_unmarked(data: &Arc<SimDisk>, log: &Arc<SimDisk>) -> Opened {
-    let unmarked = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
-    try_open(data, log, unmarked).expect("open")
+    try_open(data, log, unmarked(options())).expect("open")
 }
 
 /// An entry of whole blocks, each with unique content.
@@ -269,11 +268,7 @@ fn a_copy_of_the_log_of_an_open_store_is_refused_after_the_next_record() {
 fn a_log_that_is_never_idle_gets_roots_but_at_most_one_in_each_interval() {
     let (data, log) = pair();
     let (began, interval) = (Instant::now(), Duration::from_millis(200));
-    let never_idle = StoreOptions {
-        idle_mark_after: Duration::from_secs(3600),
-        head_root_interval: interval,
-        ..options()
-    };
+    let never_idle = unmarked(StoreOptions { head_root_interval: interval, ..options() });
     let (store, _) = try_open(&data, &log, never_idle).expect("open");
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let roots_before = store.usage().roots_written;
@@ -397,8 +392,7 @@ fn short_writes_do_not_wait_for_the_data_even_while_that_is_busy() {
 #[test]
 fn a_slow_data_disk_shows_although_only_the_log_is_waited_for() {
     let (data, log) = pair();
-    let without_marks = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
-    let (store, _) = try_open(&data, &log, without_marks).expect("open");
+    let (store, _) = open_unmarked(&data, &log);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let slow = Duration::from_millis(100);
     data.set_write_time(slow);
@@ -418,7 +412,7 @@ fn a_slow_data_disk_shows_although_only_the_log_is_waited_for() {
 fn a_failed_sync_is_permanent() {
     for side in [0, 1] {
         let (data, log) = pair();
-        let (store, _) = open(&data, &log);
+        let (store, _) = open_unmarked(&data, &log);
         let group = durable(|done| store.create_group(GROUP, done)).expect("create");
         let disks = [&data, &log];
         // The write succeeds and the following sync fails.

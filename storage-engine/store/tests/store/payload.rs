@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::rig::ring::NEVER;
 use crate::rig::{
     Blob, HANG_TIMEOUT, append, chunk, durable, entry, entry_of, impatient, node, open, open_with,
-    options, sim,
+    options, sim, unmarked,
 };
 use bytes::Bytes;
 use curve_store::{Group, LogEntry, LogPosition, SimDisk, StateProvider, Store, StoreError};
@@ -20,7 +20,7 @@ const BLOCK: usize = 4096;
 
 /// No idle marks and no entry cache.
 fn strict() -> StoreOptions {
-    StoreOptions { idle_mark_after: Duration::from_secs(600), log_cache_bytes_max: 0, ..options() }
+    unmarked(StoreOptions { log_cache_bytes_max: 0, ..options() })
 }
 
 fn start(disk: &Arc<SimDisk>) -> (Store, Group) {
@@ -267,6 +267,8 @@ fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     // Pins the tail, or the removal would let maintenance make room for the mark.
     append(&group, &blocks_entry(0, 1));
     append(&dropped, &blocks_entry(0, 2));
+    // Moves the tail up to that entry now, and not once the WAL is full.
+    crate::rig::checkpoint(&store).expect("checkpoint");
     let mut votes = (0u64..).map(|term| {
         durable(|done| {
             group.save_vote(Vote { term, ..Vote::default() }, done);

@@ -27,7 +27,8 @@ fn data_offset(superblock: &[u8]) -> u64 {
 #[test]
 fn prezeroing_writes_each_block_once_and_preserves_data() {
     const BLOCKS: u64 = 4_000;
-    let disk = sim_small(64 << 20, 1 << 20, BLOCKS);
+    // So long a WAL that no checkpoint becomes due.
+    let disk = sim_small(64 << 20, 8 << 20, BLOCKS);
     disk.make_sparse();
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use curve_store::{SimDisk, Store, StoreError, StoreOptions};
 use curve_types::CopysetId;
 
-use crate::rig::{HANG_TIMEOUT, checkpoint, durable, each_format, entry, open, options, sim};
+use crate::rig::{
+    HANG_TIMEOUT, checkpoint, durable, each_format, entry, open, options, sim, unmarked,
+};
 
 const SIZE: u64 = 64 << 20;
 
@@ -43,8 +45,7 @@ fn an_older_copy_is_refused_however_often_it_is_opened() {
 #[test]
 fn the_last_batch_with_records_is_required_and_its_mark_is_not() {
     let disk = sim(SIZE, 1 << 20);
-    let never_idle = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
-    let (store, _) = Store::open(disk.clone(), never_idle).expect("open");
+    let (store, _) = Store::open(disk.clone(), unmarked(options())).expect("open");
     let without_record = Arc::new(disk.after_kill());
     durable(|done| store.create_group(CopysetId(1), done)).expect("create");
     let refusal = open_knowing(&without_record, store.durable_batch()).err();

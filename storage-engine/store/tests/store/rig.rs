@@ -53,6 +53,12 @@ pub fn impatient(options: StoreOptions) -> StoreOptions {
     StoreOptions { wal_full_wait: Duration::from_millis(300), ..options }
 }
 
+/// For tests that count batches, WAL bytes or operations, since the number of idle marks depends on
+/// timing.
+pub fn unmarked(options: StoreOptions) -> StoreOptions {
+    StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options }
+}
+
 pub fn open(disk: &Arc<SimDisk>) -> (Store, Vec<RecoveredGroup>) {
     open_with(disk, options())
 }
