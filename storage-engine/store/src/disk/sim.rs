@@ -262,11 +262,14 @@ impl SimDisk {
     /// Reads bytes at any alignment.
     pub fn peek(&self, offset: u64, len: usize) -> Vec<u8> {
         let state = self.state.lock();
-        let byte = |at: u64| {
-            let block = state.visible.get(&(at / ALIGN as u64));
-            block.map_or(0, |b| b[(at % ALIGN as u64) as usize])
-        };
-        (offset..offset + len as u64).map(byte).collect()
+        let (first, skipped) = (offset / ALIGN as u64, (offset % ALIGN as u64) as usize);
+        let mut blocks = vec![0; (skipped + len).next_multiple_of(ALIGN)];
+        for (number, target) in (first..).zip(blocks.as_chunks_mut::<ALIGN>().0) {
+            if let Some(block) = state.visible.get(&number) {
+                target.copy_from_slice(&block[..]);
+            }
+        }
+        blocks[skipped..skipped + len].to_vec()
     }
 
     fn check(&self, buf: &[u8], offset: u64) -> io::Result<()> {
@@ -378,12 +381,18 @@ impl Disk for SimDisk {
 
     fn next_unwritten(&self, from: u64) -> io::Result<Option<Range<u64>>> {
         let state = self.state.lock();
-        let mut unwritten = (from / ALIGN as u64..self.len / ALIGN as u64)
-            .skip_while(|block| state.visible.contains_key(block))
-            .take_while(|block| state.is_sparse && !state.visible.contains_key(block));
-        let Some(first) = unwritten.next() else { return Ok(None) };
-        let last = unwritten.last().unwrap_or(first);
-        Ok(Some(first * ALIGN as u64..(last + 1) * ALIGN as u64))
+        if !state.is_sparse {
+            return Ok(None);
+        }
+        let (mut first, mut end) = (from / ALIGN as u64, self.len / ALIGN as u64);
+        for (written, _) in state.visible.range(first..) {
+            if *written > first {
+                end = *written;
+                break;
+            }
+            first += 1;
+        }
+        Ok((first < end).then_some(first * ALIGN as u64..end * ALIGN as u64))
     }
 
     fn takes_discards(&self) -> bool {

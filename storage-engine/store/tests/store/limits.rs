@@ -337,10 +337,11 @@ fn an_install_without_room_is_refused_and_the_store_goes_on() {
         let (kept, arriving) = (chunk(VolumeId::random(), 0), VolumeId::random());
         let rewrite = |byte: u8| {
             let apply = other.begin_apply(1).expect("apply");
-            apply.write(kept, 0, Bytes::from(vec![byte; 1 << 20])).expect("write");
+            let data = Bytes::from(vec![byte; 1 << 20]);
+            apply.write(kept, 0, data.clone()).expect("write");
             drop(apply);
             let read = other.read(kept, 0, 1 << 20).expect("read");
-            assert!(read.iter().all(|b| *b == byte));
+            assert!(read == data);
         };
         rewrite(1);
         crate::rig::checkpoint(&store).expect("checkpoint");

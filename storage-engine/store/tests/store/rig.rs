@@ -161,8 +161,8 @@ pub fn entry_of(term: u64, index: u64, payload: &[u8]) -> LogEntry {
 }
 
 pub fn entry(term: u64, index: u64, len: usize) -> LogEntry {
-    let payload: Vec<u8> = (0..len).map(|i| (i as u64 * 7 + index + term * 3) as u8).collect();
-    entry_of(term, index, &payload)
+    let period: Vec<u8> = (0..256).map(|i| (i * 7 + index + term * 3) as u8).collect();
+    entry_of(term, index, &period.repeat(len.div_ceil(256))[..len])
 }
 
 /// Blocks that differ from each other and from those of other versions, but all have one CRC: each

@@ -72,6 +72,10 @@ impl Command {
         Self { kind, chunk, offset, len, salt: rng.random(), term }
     }
 
+    fn position(&self, index: u64) -> LogPosition {
+        LogPosition { term: self.term, node: node(), index }
+    }
+
     fn entry(&self, index: u64) -> LogEntry {
         let mut header = vec![self.kind];
         for v in [self.chunk, self.offset, self.len, self.salt] {
@@ -79,7 +83,7 @@ impl Command {
         }
         let payload = if self.kind == 0 { self.data() } else { Vec::new() };
         LogEntry {
-            position: LogPosition { term: self.term, node: node(), index },
+            position: self.position(index),
             kind: 1,
             header: header.into(),
             payload: aligned(&payload).into(),
@@ -99,7 +103,12 @@ impl Command {
     }
 
     fn data(&self) -> Vec<u8> {
-        (0..self.len).map(|i| ((i / 512) ^ self.salt ^ (self.salt >> 8)) as u8 | 1).collect()
+        let mut data = Vec::with_capacity(self.len as usize);
+        for sector in 0..self.len.div_ceil(512) {
+            let end = ((sector + 1) * 512).min(self.len);
+            data.resize(end as usize, (sector ^ self.salt ^ (self.salt >> 8)) as u8 | 1);
+        }
+        data
     }
 
     fn apply_to_store(
@@ -162,7 +171,7 @@ fn contents_after(history: &[Command]) -> Vec<Vec<u8>> {
 
 fn has(history: &[Command], position: LogPosition) -> bool {
     let command = history.get(position.index as usize);
-    command.is_some_and(|command| command.entry(position.index).position == position)
+    command.is_some_and(|command| command.position(position.index) == position)
 }
 
 /// One step in the disk's order.
@@ -188,7 +197,7 @@ struct LogModel {
 impl LogModel {
     fn last(&self) -> Option<LogPosition> {
         let last = self.entries.iter().next_back();
-        last.map(|(index, c)| c.entry(*index).position).or(self.purged)
+        last.map(|(index, c)| c.position(*index)).or(self.purged)
     }
 
     fn step(logs: &mut BTreeMap<CopysetId, Self>, id: CopysetId, step: &Step) {
@@ -441,7 +450,7 @@ impl Host {
         for _ in 0..self.rng.random_range(1..6) {
             let index = self.machines[&id].history.len() as u64;
             let Some(command) = self.logs[&id].entries.get(&index).copied() else { break };
-            let position = command.entry(index).position;
+            let position = command.position(index);
             group.set_committed(position);
             self.machines.get_mut(&id).expect("exists").apply(command)?;
         }
@@ -466,7 +475,7 @@ impl Host {
         let machine = &self.machines[&id];
         let Some(last) = machine.history.len().checked_sub(1) else { return Ok(()) };
         let index = self.rng.random_range(last.saturating_sub(5)..last + 1);
-        let position = machine.history[index].entry(index as u64).position;
+        let position = machine.history[index].position(index as u64);
         let group = machine.group.clone();
         let done = self.note(id, Step::Purge(position));
         group.purge(position, done)
@@ -523,7 +532,7 @@ impl Host {
             }
         }
         let index = history.len() - 1;
-        let position = history[index].entry(index as u64).position;
+        let position = history[index].position(index as u64);
         let install = group.begin_install()?;
         let new = &history[machine.history.len()..];
         let whole = self.rng.random_bool(0.3);
@@ -540,7 +549,7 @@ impl Host {
             let head = ChunkHead { changed: head.0, keep: head.1, ..ChunkHead::default() };
             install.begin_chunk(key, head)?;
             for (block, piece) in (0..).zip(bytes.chunks(4096)) {
-                if piece.iter().any(|b| *b != 0) && !kept.contains(&block) {
+                if piece != [0; 4096] && !kept.contains(&block) {
                     put(&install, key, block * 4096, piece.to_vec())?;
                 }
             }
@@ -615,8 +624,7 @@ impl Host {
             .count();
         let applied_known = count == 0
             || (count <= history.len()
-                && history[count - 1].entry(count as u64 - 1).position
-                    == found.applied.expect("some"));
+                && history[count - 1].position(count as u64 - 1) == found.applied.expect("some"));
         // Purged entries were applied, although recovery may bring them back.
         let purged_known = log.purged.is_none_or(|p| {
             let known = has(&history, p);
@@ -715,7 +723,7 @@ impl Work {
 
 impl Machine {
     fn apply(&mut self, command: Command) -> Result<(), StoreError> {
-        let position = command.entry(self.history.len() as u64).position;
+        let position = command.position(self.history.len() as u64);
         let apply = self.group.begin_apply(position.index)?;
         command.apply_to_store(&apply, self.volume, position)?;
         *self.state.0.lock() = Some(position);
@@ -762,7 +770,8 @@ fn check_contents(group: &Group, volume: VolumeId, want: &[Vec<u8>]) {
     for (number, want) in want.iter().enumerate() {
         let key = key_of(volume, number as u32);
         let got = group.read(key, 0, want.len() as u32).expect("read");
-        if let Some(at) = got.iter().zip(want).position(|(a, b)| a != b) {
+        if got[..] != want[..] {
+            let at = got.iter().zip(want).position(|(a, b)| a != b).expect("equal lengths");
             panic!(
                 "copyset {} chunk {key} differs at byte {at}: {} for {}",
                 group.id(),
