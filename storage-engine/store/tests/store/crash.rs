@@ -1,26 +1,27 @@
 //! Power loss at any point: acknowledged writes survive, nothing is torn, and replay matches the
 //! reference model.
 
-use crate::rig::crashes::{Disks, Log, replay, run, run_with};
+use crate::rig::crashes::{Disks, Log, replay, replay_lone_vote, run, run_with};
 use crate::rig::model::{Host, crash_options};
+use crate::rig::short_or_long;
 use curve_store::Store;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 #[test]
 fn acknowledged_work_survives_crashes_at_random_moments() {
-    (0..30).for_each(|seed| run(seed, 4, Log::OnDevice));
+    (0..short_or_long(15, 30)).for_each(|seed| run(seed, 4, Log::OnDevice));
 }
 
 #[test]
 fn acknowledged_work_survives_crashes_with_a_separate_wal_device() {
-    (0..30).for_each(|seed| run(seed, 4, Log::Elsewhere));
+    (0..short_or_long(15, 30)).for_each(|seed| run(seed, 4, Log::Elsewhere));
 }
 
 /// Few checkpoints complete, so the WAL fills up.
 #[test]
 fn acknowledged_work_survives_a_crash_loop() {
-    (0..4).for_each(|seed| run_with(seed, 60, Log::Elsewhere, 15));
+    (0..short_or_long(2, 4)).for_each(|seed| run_with(seed, 60, Log::Elsewhere, 15));
 }
 
 #[test]
@@ -40,10 +41,15 @@ fn acknowledged_work_survives_a_crash_at_each_operation() {
     }
 }
 
-/// About 10 s worth of crash points; the ignored long test covers all.
+/// A sample of the crash points; the ignored long test covers all.
 #[test]
 fn acknowledged_work_survives_a_crash_after_each_write_and_sync_of_a_recording() {
-    replay(1, 150);
+    replay(1, short_or_long(60, 150));
+}
+
+#[test]
+fn an_acknowledged_vote_survives_without_a_later_batch() {
+    replay_lone_vote(0);
 }
 
 #[test]

@@ -2,11 +2,10 @@
 
 use std::process::Command;
 
-use crate::rig::crashes::{Log, run};
+use crate::rig::crashes::{Log, replay_lone_vote, run};
 use curve_types::planted::{Bug, plant};
 
-/// Enough for rare thread interleavings: only 1 or 2 seeds in a hundred lose power right after a
-/// batch that contains only a vote.
+/// Enough for any interleaving of threads: each bug is usually found with one of the first five.
 const SEEDS: u64 = 1000;
 
 /// Set in the child process that runs this test alone.
@@ -38,14 +37,19 @@ fn planted_bugs_are_found() {
     let bugs = Bug::OF_BLOCKS.iter().filter(|(_, bug)| !others.contains(bug));
     for (name, bug) in bugs {
         plant(Some(*bug));
-        let found = (0..SEEDS).find(|seed| is_found(*seed));
+        let is_found = |seed: &u64| std::panic::catch_unwind(|| crash_test(*bug, *seed)).is_err();
+        let found = (0..SEEDS).find(is_found);
         let seed = found.unwrap_or_else(|| panic!("{name}: not within {SEEDS} seeds"));
         println!("{name} is found with seed {seed}");
         plant(None);
-        run(seed, 4, Log::OnDevice);
+        crash_test(*bug, seed);
     }
 }
 
-fn is_found(seed: u64) -> bool {
-    std::panic::catch_unwind(|| run(seed, 4, Log::OnDevice)).is_err()
+/// Runs the crash test that has to find this bug.
+fn crash_test(bug: Bug, seed: u64) {
+    match bug {
+        Bug::SkipVoteSync => replay_lone_vote(seed),
+        _ => run(seed, 4, Log::OnDevice),
+    }
 }

@@ -18,6 +18,11 @@ use curve_types::{ChunkIndex, ChunkKey, ClusterId, DeviceId, VolumeId, crc32c};
 /// The deadline of every wait. It only detects hangs.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The size of a test: `long` with `cargo xtask test --long`.
+pub fn short_or_long<T>(short: T, long: T) -> T {
+    if std::env::var_os("CURVE_LONG").is_some() { long } else { short }
+}
+
 /// Leader of every made-up entry.
 pub fn node() -> DeviceId {
     DeviceId::from_bytes([9; 16])

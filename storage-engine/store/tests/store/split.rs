@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::rig::{Blob, checkpoint, chunk, durable, each_format, entry_of, node, open, sim_small};
+use crate::rig::{
+    Blob, checkpoint, chunk, durable, each_format, entry_of, node, open, short_or_long, sim_small,
+};
 use bytes::Bytes;
 use curve_store::{
     Group, LogEntry, LogPosition, NewGroup, RecoveredGroup, SimDisk, StateProvider, Store,
@@ -188,31 +190,58 @@ fn reopen(disk: &Arc<SimDisk>, known: &Acknowledged) -> (Store, Vec<RecoveredGro
     (store, found)
 }
 
+/// Loses power after each of these numbers of operations in turn, and once more after all work is
+/// done.
+fn work_through_crashes(
+    mut disk: Arc<SimDisk>,
+    mut known: Acknowledged,
+    crashes: &[u64],
+    rng: &mut SmallRng,
+) {
+    println!("crashes after {crashes:?} operations");
+    let (mut store, mut found) = open(&disk);
+    for after in crashes.iter().map(Some).chain([None]) {
+        if let Some(after) = after {
+            disk.crash_at(disk.operations() + after);
+        }
+        let worked = work(&store, found, &mut known);
+        assert!(after.is_some() || worked.is_ok(), "{worked:?}");
+        disk.crash_at(disk.operations());
+        drop(store);
+        let odds = *[0.0, 0.5, 1.0].get(rng.random_range(0..3)).expect("in range");
+        disk = Arc::new(disk.after_crash(|| rng.random_bool(odds)));
+        (store, found) = reopen(&disk, &known);
+    }
+    for id in [OLD, NEW] {
+        let found = found.iter().find(|found| found.group.id() == id).expect("both");
+        assert!(found.log_state.last.is_some_and(|last| last.index > SPLIT), "copyset {id}");
+    }
+}
+
 #[test]
 fn a_split_survives_power_loss_at_any_point() {
+    /// From the split entry until after the checkpoint that forms the new group.
+    const OPERATIONS: u64 = 32;
     each_format(|| {
-        for seed in 0..150 {
+        let (disk, store, host) = prepared();
+        checkpoint(&store).expect("checkpoint");
+        drop((store, host));
+        let mut rng = SmallRng::seed_from_u64(1);
+        for after in 0..OPERATIONS {
+            let known = Acknowledged { old: SPLIT + 1, new: None };
+            work_through_crashes(Arc::new(disk.after_kill()), known, &[after], &mut rng);
+        }
+    });
+}
+
+#[test]
+fn a_split_survives_repeated_power_loss() {
+    each_format(|| {
+        for seed in 0..short_or_long(6, 150) {
             let mut rng = SmallRng::seed_from_u64(seed);
-            let mut disk = sim_small(64 << 20, 1 << 20, 2_000);
-            let mut known = Acknowledged::default();
-            let (mut store, mut found) = open(&disk);
-            for crashes in 0..5 {
-                // The last crash comes after all work is done.
-                let after = if crashes < 4 { rng.random_range(0..90) } else { u64::MAX / 2 };
-                disk.crash_at(disk.operations() + after);
-                let worked = work(&store, found, &mut known);
-                assert!(crashes < 4 || worked.is_ok(), "seed {seed}: {worked:?}");
-                disk.crash_at(disk.operations());
-                drop(store);
-                let odds = *[0.0, 0.5, 1.0].get(rng.random_range(0..3)).expect("in range");
-                disk = Arc::new(disk.after_crash(|| rng.random_bool(odds)));
-                (store, found) = reopen(&disk, &known);
-            }
-            let last = |id| {
-                found.iter().find(|found| found.group.id() == id).expect("both").log_state.last
-            };
-            assert!(last(OLD).is_some_and(|last| last.index > SPLIT), "seed {seed}");
-            assert!(last(NEW).is_some_and(|last| last.index > SPLIT), "seed {seed}");
+            let crashes: [u64; 4] = std::array::from_fn(|_| rng.random_range(0..90));
+            let disk = sim_small(64 << 20, 1 << 20, 2_000);
+            work_through_crashes(disk, Acknowledged::default(), &crashes, &mut rng);
         }
     });
 }

@@ -130,9 +130,27 @@ pub fn run_with(seed: u64, cycles: u32, log: Log, operations: u64) {
     host.end();
 }
 
+/// Crashes at `moments` operations of a random workload, which includes the migration to format 1.
+pub fn replay(seed: u64, moments: usize) {
+    replay_workload(seed, moments, |host| {
+        host.work(100)?;
+        host.allow_pages();
+        host.work(300)
+    });
+}
+
+/// Crashes right after a batch that contains only a vote, as only 1 or 2 random runs in a hundred do.
+pub fn replay_lone_vote(seed: u64) {
+    replay_workload(seed, usize::MAX, Host::vote_alone);
+}
+
 /// Records one workload, then recovers from crashes at `moments` evenly spaced operations, each
 /// with none, some and all of the unsynced blocks.
-pub fn replay(seed: u64, moments: usize) {
+fn replay_workload(
+    seed: u64,
+    moments: usize,
+    workload: impl FnOnce(&mut Host) -> Result<(), StoreError>,
+) {
     println!("seed {seed}, replayed");
     let disks = Disks::format(Log::OnDevice);
     disks.data.take_discards();
@@ -140,9 +158,7 @@ pub fn replay(seed: u64, moments: usize) {
     let (store, _) = Store::open(disks.joined().expect("join"), crash_options()).expect("open");
     let mut host = Host::new(seed, store);
     host.follow(&disks.data);
-    host.work(100).expect("no crash");
-    host.allow_pages();
-    host.work(300).expect("no crash");
+    workload(&mut host).expect("no crash");
     let work = host.stop();
     let (recording, count) = (disks.data.recording().expect("it records"), disks.data.recorded());
     let mut rng = SmallRng::seed_from_u64(seed);

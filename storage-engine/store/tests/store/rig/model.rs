@@ -388,6 +388,13 @@ impl Host {
         Ok(())
     }
 
+    /// Saves a vote in a batch that has no other record.
+    pub fn vote_alone(&mut self) -> Result<(), StoreError> {
+        self.create()?;
+        checkpoint(&self.store)?;
+        self.settle()
+    }
+
     fn create(&mut self) -> Result<(), StoreError> {
         let id =
             CopysetId((0..).find(|i| !self.machines.contains_key(&CopysetId(*i))).expect("one"));
