@@ -199,6 +199,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::tests::seeded())]
+
         #[test]
         fn counters_match_a_plain_map(
             steps in prop::collection::vec((0..200u64, 1..150u64, prop::bool::weighted(0.7)), 1..200),

@@ -48,6 +48,13 @@ fn memory_used() -> u64 {
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
+/// The capacity of the table cache, and the limit of the whole process, in MiB.
+#[derive(Clone, Copy)]
+struct Memory {
+    cache: u64,
+    process: u64,
+}
+
 /// Passes the device path to the child process, whose memory use excludes building the tables.
 const DEVICE: &str = "CURVE_TEST_DEVICE";
 
@@ -55,19 +62,20 @@ const DEVICE: &str = "CURVE_TEST_DEVICE";
 #[ignore = "long"]
 fn the_tables_of_100_gib_in_random_order_are_not_read_by_an_open() {
     let written = Written { chunks_per_group: 3200, blocks_each: BLOCKS_PER_CHUNK as u16 };
-    check("in_random_order", &written, 100 << 10);
+    check("in_random_order", &written, Memory { cache: 32, process: 100 });
 }
 
-/// Keeping them all in memory would take 800 bytes each.
+/// Keeping them all in memory would take 800 bytes each, or 24 MiB more than the cache.
 #[test]
 fn tables_of_chunks_of_which_little_is_written_are_not_all_in_memory() {
-    check("little_is_written", &Written { chunks_per_group: 20_000, blocks_each: 32 }, 80 << 10);
+    let written = Written { chunks_per_group: 5_000, blocks_each: 32 };
+    check("little_is_written", &written, Memory { cache: 6, process: 44 });
 }
 
-/// Builds a device and opens it in a child process that runs `test`. `memory_max` is in KiB.
-fn check(test: &str, written: &Written, memory_max: u64) {
+/// Builds a device and opens it in a child process that runs `test`.
+fn check(test: &str, written: &Written, limits: Memory) {
     if let Some(path) = std::env::var_os(DEVICE) {
-        return open(path.as_ref(), written, memory_max);
+        return open(path.as_ref(), written, limits);
     }
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("device");
@@ -82,9 +90,9 @@ fn check(test: &str, written: &Written, memory_max: u64) {
     assert!(opened.status.success() && said.contains("KiB of memory"));
 }
 
-fn open(path: &Path, written: &Written, memory_max: u64) {
+fn open(path: &Path, written: &Written, limits: Memory) {
     let disk = Arc::new(FileDisk::open(path).expect("open the file"));
-    let options = StoreOptions { table_bytes_max: 32 << 20, ..StoreOptions::default() };
+    let options = StoreOptions { table_bytes_max: limits.cache << 20, ..StoreOptions::default() };
     let (store, groups) = Store::open(disk, options).expect("open");
     assert_eq!(groups.len(), GROUPS as usize);
     assert_eq!(store.usage().data_blocks_used, written.blocks());
@@ -98,5 +106,5 @@ fn open(path: &Path, written: &Written, memory_max: u64) {
     }
     let memory = memory_used();
     println!("{memory} KiB of memory");
-    assert!(memory < memory_max, "{memory} KiB");
+    assert!(memory < (limits.process << 10), "{memory} KiB");
 }

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::rig::model::crash_options;
-use crate::rig::{chunk, durable, open_with, sim};
+use crate::rig::{chunk, durable, open_with, short_or_long, sim};
 use bytes::Bytes;
 use curve_store::CopyKind;
 use curve_types::{CopysetId, VolumeId};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 const SPAN: u32 = 64 << 10;
 /// Each volume has two chunks.
@@ -44,7 +45,10 @@ fn action() -> impl Strategy<Value = Action> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::with_cases(short_or_long(24, 500))
+    })]
 
     #[test]
     fn chunks_match_an_array_model(actions in prop::collection::vec(action(), 1..60)) {

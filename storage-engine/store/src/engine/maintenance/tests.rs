@@ -4,9 +4,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use curve_types::{
-    BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, VolumeId,
-};
+use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, VolumeId};
 
 use super::*;
 use crate::testing::synthetic;
@@ -15,6 +13,8 @@ use crate::{Apply, CopyKind, FormatOptions, SimDisk, Store, StoreOptions, format
 
 /// Two pages.
 const CHUNKS: u32 = 1_100;
+/// Enough for each table to have an image, which takes a read of its own.
+const BLOCKS_EACH: u16 = 160;
 
 fn checkpoint(store: &Store) {
     let (answer, checkpointed) = mpsc::channel();
@@ -57,7 +57,7 @@ fn a_large_volume_that_is_copied_or_deleted_keeps_no_write_waiting() {
     store.create_group(id, Box::new(|_| ())).expect("create");
     checkpoint(&store);
     drop(store);
-    synthetic::fill(disk.clone(), CHUNKS, BLOCKS_PER_CHUNK as u16).expect("make tables");
+    synthetic::fill(disk.clone(), CHUNKS, BLOCKS_EACH).expect("make tables");
     let cold = StoreOptions { table_bytes_max: 0, ..StoreOptions::default() };
     let (store, found) = Store::open(disk, cold).expect("open again");
     let (group, full) = (&found[0].group, store.usage().data_blocks_used);

@@ -125,6 +125,8 @@ fn apply(map: &mut ChunkMap, model: &mut Model, step: &Step, block: u32) -> Vec<
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeded())]
+
     #[test]
     fn the_map_matches_a_plain_one_and_frees_exactly_the_unused_blocks(
         steps in prop::collection::vec(step(), 1..80),
