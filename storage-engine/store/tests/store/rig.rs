@@ -18,6 +18,11 @@ use curve_types::{ChunkIndex, ChunkKey, ClusterId, DeviceId, VolumeId, crc32c};
 /// The deadline of every wait. It only detects hangs.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The size of a test: `long` with `cargo xtask test --long`.
+pub fn short_or_long<T>(short: T, long: T) -> T {
+    if std::env::var_os("CURVE_LONG").is_some() { long } else { short }
+}
+
 /// Leader of every made-up entry.
 pub fn node() -> DeviceId {
     DeviceId::from_bytes([9; 16])
@@ -51,6 +56,12 @@ pub fn options() -> StoreOptions {
 /// For tests that run into a full WAL, or wait until a request for its space expires.
 pub fn impatient(options: StoreOptions) -> StoreOptions {
     StoreOptions { wal_full_wait: Duration::from_millis(300), ..options }
+}
+
+/// For tests that count batches, WAL bytes or operations, since the number of idle marks depends on
+/// timing.
+pub fn unmarked(options: StoreOptions) -> StoreOptions {
+    StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options }
 }
 
 pub fn open(disk: &Arc<SimDisk>) -> (Store, Vec<RecoveredGroup>) {
@@ -155,8 +166,8 @@ pub fn entry_of(term: u64, index: u64, payload: &[u8]) -> LogEntry {
 }
 
 pub fn entry(term: u64, index: u64, len: usize) -> LogEntry {
-    let payload: Vec<u8> = (0..len).map(|i| (i as u64 * 7 + index + term * 3) as u8).collect();
-    entry_of(term, index, &payload)
+    let period: Vec<u8> = (0..256).map(|i| (i * 7 + index + term * 3) as u8).collect();
+    entry_of(term, index, &period.repeat(len.div_ceil(256))[..len])
 }
 
 /// Blocks that differ from each other and from those of other versions, but all have one CRC: each
