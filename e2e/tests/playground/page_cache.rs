@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use curve_agent::holder::Holder;
@@ -180,7 +180,6 @@ fn only_the_writes_of_other_mounts_invalidate_pages(
     check("buffered", buffered_reads)?;
     check("timed", write_times)?;
     check("overtaken", overtaken_append)?;
-    check("unread", append_to_an_unread_page)?;
     check("followed", followed_log)?;
     open_reader(&one, &one.at.join("read"), &other.at.join("read"))?;
     for script in
@@ -378,32 +377,6 @@ fn overtaken_append(here: &Path, there: &Path) -> Result<()> {
     file.read_exact_at(&mut found, 0)?;
     ensure!(found == fs::read(there)?, "the mounts read different data");
     Ok(())
-}
-
-/// The kernel locks the page until the reply. A mount that tried to drop it first would give up after
-/// a second, in every append. Nothing else shows that wait, so this awaits one append without it.
-fn append_to_an_unread_page(here: &Path, there: &Path) -> Result<()> {
-    const DROP_TIMEOUT: Duration = Duration::from_secs(1);
-    let append = || -> Result<Duration> {
-        let open = |path: &Path| File::options().read(true).append(true).create(true).open(path);
-        let mut files = [open(here)?, open(there)?];
-        for file in &mut files {
-            file.write_all(&[1; 100])?;
-            file.sync_all()?;
-        }
-        files[0].lock()?;
-        let began = Instant::now();
-        files[0].write_all(&[2; 5000])?;
-        let took = began.elapsed();
-        drop(files);
-        fs::remove_file(here)?;
-        Ok(took)
-    };
-    let outcome = wait::until("an append that does not wait for its page", || match append() {
-        Ok(took) if took >= DROP_TIMEOUT => Err(format!("it took {took:?}")),
-        outcome => Ok(outcome),
-    });
-    outcome?.map(drop)
 }
 
 /// `tail -f` polls with `stat` or with `read`.

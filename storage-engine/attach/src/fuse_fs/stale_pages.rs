@@ -152,11 +152,7 @@ impl Mount {
     ) {
         let is_size_old = |drops: &Arc<PageDrops>| drops.is_size_old.load(Ordering::SeqCst);
         let Some(drops) = fs.page_drops(ino).filter(is_size_old) else { return };
-        // A partly written last page that was not cached is invalid, and locked until the reply.
-        let last_page = written.end.saturating_sub(1) / page_len() * page_len();
-        let is_whole = written.start <= last_page && written.end == last_page + page_len();
-        let cached_end = drops.cached_end.swap(0, Ordering::SeqCst);
-        let end = if is_whole || cached_end > last_page { written.end } else { last_page };
+        let end = droppable_end(&written, drops.cached_end.swap(0, Ordering::SeqCst));
         if end <= written.start {
             return;
         }
@@ -239,5 +235,33 @@ impl Mount {
             Ok(())
         });
         dropping.await.map_err(|_| FsError::Refused(libc::EIO))?
+    }
+}
+
+/// Where a drop of appended data must end. A partly written last page that was not cached is invalid,
+/// and locked until the reply, so the drop would wait for it.
+fn droppable_end(written: &Range<u64>, cached_end: u64) -> u64 {
+    let last_page = written.end.saturating_sub(1) / page_len() * page_len();
+    let is_whole = written.start <= last_page && written.end == last_page + page_len();
+    if is_whole || cached_end > last_page { written.end } else { last_page }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_drop_of_an_append_leaves_out_only_a_locked_page() {
+        let page = page_len();
+        for (written, cached_end, expected) in [
+            (100..page + 100, 0, page),
+            (100..page + 100, 100, page),
+            (100..2 * page, 0, 2 * page),
+            (100..page, 0, 0),
+            (100..110, 0, 0),
+            (100..110, 100, 110),
+        ] {
+            assert_eq!(droppable_end(&written, cached_end), expected, "{written:?}, {cached_end}");
+        }
     }
 }
