@@ -9,6 +9,8 @@ use crate::length::short_or_long;
 
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The same after a check that is expensive.
+const COSTLY_PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// The longest wait for anything. It only detects hangs, so it is far above what a busy machine
 /// needs. Long tests wait for whole rollouts, and for nodes that are emulated.
@@ -31,8 +33,8 @@ pub fn until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> Res
         }
         // Backs off as the wait grows, and after expensive checks such as kubectl calls, so as not
         // to starve the cluster.
-        let pause = (started.elapsed() / 4).max(checking.elapsed() * 6);
-        std::thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
+        let pause = (started.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX);
+        std::thread::sleep(pause.max((checking.elapsed() * 6).min(COSTLY_PAUSE_MAX)));
     }
 }
 

@@ -38,6 +38,7 @@ const CLIENTS: &[&str] = &[
     "fuse3",
     "jq",
     "libnbd-bin",
+    "openssl",
     "python3-cryptography",
     "qemu-utils",
     "strace",
