@@ -10,6 +10,9 @@ use anyhow::{Context, Result, bail};
 const TREE: &str = "curve-e2e";
 /// The group for a node's daemons, next to the pod groups that kubelet creates.
 const SYSTEM: &str = "system";
+/// The cluster's share of the processors, in ordinary processes. With the default of one, a build
+/// beside it leaves hardly more than the cluster's hundred processes need when they are idle.
+const CPU_WEIGHT: u32 = 8;
 
 /// The hierarchies of this machine: one per controller (v1), or the unified one (v2).
 #[derive(Debug)]
@@ -67,6 +70,13 @@ impl Cgroups {
                         let value = fs::read(parent.join(file)).context("read the cpuset")?;
                         fs::write(path.join(file), value).context("fill the cpuset")?;
                     }
+                }
+            }
+            for (file, default) in [("cpu.shares", 1024), ("cpu.weight", 100)] {
+                let file = mount.join(TREE).join(file);
+                if file.exists() {
+                    let weight = (CPU_WEIGHT * default).to_string();
+                    fs::write(file, weight).context("set the cluster's CPU weight")?;
                 }
             }
             joined.push(path);
