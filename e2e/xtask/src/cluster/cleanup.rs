@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::Deserialize;
 
-use super::{Cluster, network};
+use super::{Cluster, disk, network};
 use crate::command::{self, wait_until};
 use crate::paths::Paths;
 use crate::scratch::{mounts_below, unmount_below};
@@ -28,6 +28,8 @@ pub fn processes_and_namespaces(cluster: &Cluster) -> Result<()> {
     network::delete_host_link()?;
     detach_orphaned_loops(&cluster.paths)?;
     unmount_below(&cluster.paths.state)?;
+    // This also unmounts the copies in mount namespaces that other programs have created meanwhile.
+    let _ = fs::remove_dir(disk::mount_point(&cluster.paths));
     cluster.cgroups.remove(None);
     let _ = fs::remove_dir_all(cluster.paths.state.join("run"));
     // The kernel detaches a loop device some time after its last user has gone.
