@@ -11,8 +11,8 @@ use crate::rig::ring::{
     write_dead,
 };
 use crate::rig::{
-    Blob, append, at, checkpoint, checkpoint_at, durable, entry, impatient, open, open_with,
-    relocating_from, sim, wait_until,
+    Blob, append, at, checkpoint, checkpoint_at, durable, entry, entry_of, impatient, open,
+    open_with, relocating_from, sim, wait_until,
 };
 
 /// The default level of `log_relocate_from`.
@@ -155,7 +155,7 @@ fn a_log_survives_a_crash_at_each_step_and_a_later_truncation_or_purge() {
 /// The copy has not written the payload, so a mismatch is no sign of a torn batch.
 #[test]
 fn a_corrupt_payload_does_not_make_recovery_discard_the_batch_of_its_copy() {
-    let placed = entry(1, 0, 4096);
+    let placed = entry_of(1, 0, &[0xa5; 4096]);
     let disk = disk_with_log(std::slice::from_ref(&placed));
     let store = open_from(&disk, NEVER);
     // From now on, recovery finds no ordinary record of the entry.
