@@ -39,8 +39,8 @@ pub fn output(command: &mut Command) -> Result<String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
     Normal,
-    /// Uses only otherwise idle CPU time.
-    Idle,
+    /// Gets a third of the share of other processes. With less, a busy machine would starve it.
+    Low,
 }
 
 impl Priority {
@@ -51,20 +51,20 @@ impl Priority {
         }
         // Linux shares processors between sessions first (autogroups), so `nice` alone is not
         // enough.
-        let script = "echo 19 2>/dev/null >/proc/self/autogroup; exec \"$0\" \"$@\"";
-        let mut idle = Command::new("setsid");
-        idle.args(["nice", "-n", "19", "sh", "-c", script]);
-        idle.arg(command.get_program()).args(command.get_args());
+        let script = "echo 5 2>/dev/null >/proc/self/autogroup; exec \"$0\" \"$@\"";
+        let mut low = Command::new("setsid");
+        low.args(["nice", "-n", "5", "sh", "-c", script]);
+        low.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {
-                Some(value) => idle.env(name, value),
-                None => idle.env_remove(name),
+                Some(value) => low.env(name, value),
+                None => low.env_remove(name),
             };
         }
         if let Some(dir) = command.get_current_dir() {
-            idle.current_dir(dir);
+            low.current_dir(dir);
         }
-        idle
+        low
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The default run builds the programs, and runs the cluster suite. The playground and unit suites
 //! follow together, because playgrounds often wait for timers. Meanwhile the unit tests compile, and
-//! the simulator and the lints run, at idle priority. The cluster and the playgrounds do not overlap,
+//! the simulator and the lints run, at low priority. The cluster and the playgrounds do not overlap,
 //! because together they need too much disk.
 
 mod conformance;
@@ -131,7 +131,7 @@ impl<'a> Run<'a> {
     fn part(&self, part: Part) -> Result<()> {
         match part {
             Part::All { cluster } if self.selection.long => self.all_long_parts(cluster),
-            Part::All { cluster } => self.all_with_idle_work(cluster),
+            Part::All { cluster } => self.all(cluster),
             Part::Unit => self.unit(&self.build_unit_tests(Priority::Normal)?),
             Part::Playground => self.suite(&suites::PLAYGROUND, &self.build_programs()?).map(drop),
             Part::CsiSanity => self.suite(&suites::CSI_SANITY, &self.build_programs()?).map(drop),
@@ -168,7 +168,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn all_with_idle_work(&self, with_cluster: bool) -> Result<()> {
+    fn all(&self, with_cluster: bool) -> Result<()> {
         let (cluster, e2e) = thread::scope(|scope| {
             let starting = with_cluster.then(|| scope.spawn(|| self.start_cluster()));
             let e2e = self.build_programs();
@@ -178,16 +178,16 @@ impl<'a> Run<'a> {
         thread::scope(|scope| {
             let on_cluster =
                 cluster.map(|cluster| scope.spawn(|| self.end_to_end_and_remove(&cluster?, &e2e)));
-            let unit_tests = self.build_unit_tests(Priority::Idle);
-            let idle = scope.spawn(|| {
+            let unit_tests = self.build_unit_tests(Priority::Low);
+            let background = scope.spawn(|| {
                 self.simulate(Workload::Blocks);
                 self.simulate(Workload::Files);
-                self.check(Priority::Idle)
+                self.check(Priority::Low)
             });
             let on_cluster = on_cluster.map_or(Ok(()), join);
             let playground = scope.spawn(|| self.suite(&suites::PLAYGROUND, &e2e));
             let unit = unit_tests.and_then(|binaries| self.unit(&binaries));
-            on_cluster.and(join(playground)).and(unit).and(join(idle))
+            on_cluster.and(join(playground)).and(unit).and(join(background))
         })
     }
 
@@ -241,7 +241,7 @@ impl<'a> Run<'a> {
 
     fn simulate(&self, workload: Workload) {
         let run = workload.command(&self.programs, 1, seeds(workload, false));
-        self.report.add(check::part(self.paths, workload.name(), &mut Priority::Idle.apply(run)));
+        self.report.add(check::part(self.paths, workload.name(), &mut Priority::Low.apply(run)));
     }
 
     /// Runs a suite that needs no cluster; true if it passed.
