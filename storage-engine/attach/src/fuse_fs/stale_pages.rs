@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use curve_api::file::LEASE;
 use curve_api::proto::FileAttributes;
 use curve_fs::{FileSystem, FsError, PageDrops, View, page_len};
 use curve_types::Ino;
@@ -30,8 +31,6 @@ use crate::fuse::{PageCache, Pages, Session};
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// A file that is being committed is checked only in every nth round, because its writer then waits.
 const BUSY_CHECK_ROUNDS: u64 = 5;
-/// A fenced mount serves reads from its own caches until its lease ends, so one drop is not enough.
-const FENCED_ROUNDS: u32 = 3;
 /// Appends within this time share one check.
 const APPEND_CHECK_DELAY: Duration = Duration::from_millis(2);
 /// A drop waits for the file's reads and writes. If those wait for the storage, `ls` and `rm` must
@@ -89,10 +88,7 @@ impl Mount {
             // Otherwise the programs of a fenced mount would read old data for ever, without an error.
             let drop_all =
                 |ino: Ino| pages.drop(Pages::all(ino.0), mount.drop_pages.clone()).map(drop);
-            for _ in 0..FENCED_ROUNDS {
-                stream::iter(fs.files_with_readers()).for_each(drop_all).await;
-                sleep(CHECK_PERIOD).await;
-            }
+            repeat_beyond_lease(|| stream::iter(fs.files_with_readers()).for_each(drop_all)).await;
         });
     }
 
@@ -238,6 +234,15 @@ impl Mount {
     }
 }
 
+/// A fenced mount serves reads from its own caches until its lease ends, so one drop is not enough.
+async fn repeat_beyond_lease<F: Future<Output = ()>>(mut drop_pages: impl FnMut() -> F) {
+    const ROUNDS: u32 = 3;
+    for _ in 0..ROUNDS {
+        drop_pages().await;
+        sleep(LEASE).await;
+    }
+}
+
 /// Where a drop of appended data must end. A partly written last page that was not cached is invalid,
 /// and locked until the reply, so the drop would wait for it.
 fn droppable_end(written: &Range<u64>, cached_end: u64) -> u64 {
@@ -249,6 +254,18 @@ fn droppable_end(written: &Range<u64>, cached_end: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fenced_mount_drops_its_pages_at_once_and_after_its_lease_has_ended() {
+        let (fenced, mut drops) = (tokio::time::Instant::now(), Vec::new());
+        repeat_beyond_lease(|| {
+            drops.push(fenced.elapsed());
+            std::future::ready(())
+        })
+        .await;
+        assert_eq!(drops.first(), Some(&Duration::ZERO));
+        assert!(drops.last() > Some(&LEASE), "{drops:?}");
+    }
 
     #[test]
     fn the_drop_of_an_append_leaves_out_only_a_locked_page() {
