@@ -82,6 +82,7 @@ fn payloads_are_intact(
 ) -> Result<bool, StoreError> {
     let layout = &superblock.layout;
     let mut hashes = PayloadHashes::default();
+    let mut readable = Ok(());
     for (_, _, record) in &batch.records {
         let Ok(Found::Entry(entry)) = record.decode() else { continue };
         // The payload of a copy was written with an earlier batch and cannot be torn.
@@ -91,12 +92,15 @@ fn payloads_are_intact(
         if blocks.iter().any(|addr| u64::from(addr.block) >= layout.data_blocks) {
             return Ok(false);
         }
-        let Some(hash) = hash_payload(device, layout.data_offset, &blocks)? else {
-            return Ok(false);
-        };
-        hashes.push(hash);
+        match hash_payload(device, layout.data_offset, &blocks) {
+            Ok(Some(hash)) => hashes.push(hash),
+            Ok(None) => return Ok(false),
+            // Another payload may still show that the batch is torn.
+            Err(error @ StoreError::Corrupt { .. }) => readable = Err(error),
+            Err(error) => return Err(error),
+        }
     }
-    Ok(batch.payloads_hash.is_none_or(|expected| expected == hashes.combined()))
+    readable.map(|()| batch.payloads_hash.is_none_or(|expected| expected == hashes.combined()))
 }
 
 /// Device offsets of the payloads of the last batch, if no mark covers it. Recovery treats a

@@ -309,16 +309,18 @@ pub(crate) fn hash_payload(
 ) -> Result<Option<u64>, StoreError> {
     let mut buf = AlignedBuf::take(addrs.len() * BLOCK_SIZE as usize);
     let mut rest = &mut buf[..];
+    let mut readable = Ok(());
     for run in addrs.chunk_by(|one, next| one.block + 1 == next.block) {
         let bytes;
         (bytes, rest) = rest.split_at_mut(run.len() * BLOCK_SIZE as usize);
         let offset = offset + u64::from(run[0].block) * BLOCK_SIZE;
-        match device.disk().read_at(bytes, offset) {
+        let mut read = || device.disk().read_at(bytes, offset);
+        match read().or_else(|_| read()) {
             Ok(()) if first_bad(run, bytes).is_some() => return Ok(None),
             Ok(()) => {}
             // The batch may have been acknowledged, and its other blocks may be stale.
             Err(error) if is_media_error(&error) => {
-                return Err(StoreError::corrupt(format!(
+                readable = Err(StoreError::corrupt(format!(
                     "the last WAL batch cannot be verified, because its data at offset {offset} is \
                      unreadable: {error}"
                 )));
@@ -326,7 +328,7 @@ pub(crate) fn hash_payload(
             Err(source) => return Err(device.fail(StoreError::io("read data", offset, source))),
         }
     }
-    Ok(Some(content_hash(&buf)))
+    readable.map(|()| Some(content_hash(&buf)))
 }
 
 /// The first block whose bytes do not match its checksum.

@@ -190,9 +190,13 @@ fn a_device_is_corrupt_if_a_payload_of_its_last_batch_cannot_be_read() {
     let entries = [blocks_entry(0, 2), blocks_entry(1, 2)];
     durable(|done| group.append(entries.to_vec(), done)).expect("append");
     drop((group, store));
-    let [at] = places(&disk, &entries[1].payload[BLOCK..])[..] else { panic!("one place") };
+    let [at] = places(&disk, &entries[0].payload[BLOCK..])[..] else { panic!("one place") };
     assert!(unmarked_payloads(disk.clone()).expect("a log").contains(&at));
     disk.fail_reads_of(at);
+    let torn = Arc::new(disk.after_kill());
+    let [other] = places(&disk, &entries[1].payload[BLOCK..])[..] else { panic!("one place") };
+    torn.flip_bit(other, 0);
+    assert_eq!(open(&torn).1[0].group.log_state().last, None);
     let error = Store::open(disk, options()).map(drop).expect_err("it has opened");
     assert!(matches!(&error, StoreError::Corrupt { what } if what.contains("verified")), "{error}");
 }
