@@ -31,7 +31,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 /// The kernel still sends requests. An unmount leaves it so while files are open, or while a bind
 /// mount or another mount namespace has a copy of the mount.
 const SERVING: u8 = b'S';
-/// Unmounted; the process is committing its changes.
+/// The process is committing its changes, after an unmount or on request.
 const DRAINING: u8 = b'D';
 const COMMITTED: u8 = b'C';
 /// The only request.
@@ -78,6 +78,13 @@ enum State {
     Serving,
     Silent,
     Finished,
+}
+
+/// What a process serves.
+#[derive(Clone, Copy)]
+pub struct Served<'a> {
+    pub file_system: &'a FileSystem,
+    pub io_deadline: Option<Duration>,
 }
 
 /// This process's socket.
@@ -175,13 +182,23 @@ impl Process {
         }
     }
 
-    /// Has a process that still serves commit its changes; true if it confirms that.
-    fn commit(&mut self) -> bool {
-        let mut answer = [0];
-        let _ = self.stream.set_read_timeout(None);
+    /// Has a process that still serves commit its changes.
+    fn commit(&mut self, on_wait: impl Fn(i32)) -> Result<(), HandoverError> {
+        let (pid, mut answer) = (self.pid, [0]);
         // A process that has just finished cannot be asked, but has sent its result.
         let _ = self.stream.write_all(&[COMMIT]);
-        self.stream.read_exact(&mut answer).is_ok() && answer == [COMMITTED]
+        match self.stream.read_exact(&mut answer) {
+            Ok(()) if answer == [DRAINING] => {
+                on_wait(pid);
+                let _ = self.stream.set_read_timeout(None);
+                let _ = self.stream.read_exact(&mut answer);
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return Err(HandoverError::Silent { pid });
+            }
+            _ => {}
+        }
+        (answer == [COMMITTED]).ok_or(HandoverError::Uncommitted { pid })
     }
 
     /// After an unmount: waits for the process, and fails unless it confirms that it has committed
@@ -191,10 +208,7 @@ impl Process {
         // The state byte on this connection may predate the unmount.
         if let Some(mut again) = Self::connect(self.address) {
             match again.wait_if_draining(&on_wait) {
-                State::Serving => {
-                    on_wait(pid);
-                    return again.commit().ok_or(HandoverError::Uncommitted { pid });
-                }
+                State::Serving => return again.commit(on_wait),
                 State::Silent => return Err(HandoverError::Silent { pid }),
                 State::Finished => {}
             }
@@ -207,12 +221,12 @@ impl Process {
 }
 
 impl Claim {
-    /// Answers connections until `work` is done. `served` returns the file system as long as the
-    /// kernel sends requests for it.
+    /// Answers connections until `work` is done. `served` returns `None` once the kernel sends no
+    /// more requests.
     pub async fn answer_during<'a, T>(
         &mut self,
         work: impl Future<Output = T>,
-        served: impl Fn() -> Option<&'a FileSystem>,
+        served: impl Fn() -> Option<Served<'a>>,
     ) -> T {
         let mut work = pin!(work);
         let mut commits = FuturesUnordered::new();
@@ -229,9 +243,8 @@ impl Claim {
             };
             let served = served();
             let watcher = self.answer(stream, if served.is_some() { SERVING } else { DRAINING });
-            if let (Some(file_system), Some(watcher)) = (served, watcher) {
-                commits
-                    .extend(watcher.try_clone().map(|peer| commit_on_request(peer, file_system)));
+            if let (Some(served), Some(watcher)) = (served, watcher) {
+                commits.extend(watcher.try_clone().map(|peer| commit_on_request(peer, served)));
             }
         }
     }
@@ -258,14 +271,15 @@ impl Claim {
     }
 }
 
-async fn commit_on_request(peer: UnixStream, file_system: &FileSystem) -> io::Result<()> {
+async fn commit_on_request(peer: UnixStream, served: Served<'_>) -> io::Result<()> {
     let mut peer = tokio::net::UnixStream::from_std(peer)?;
     peer.read_u8().await?;
-    match file_system.sync_all().await {
-        Ok(()) => peer.write_u8(COMMITTED).await,
-        Err(error) => {
-            tracing::error!(%error, "failed to commit the changes for an unmount");
-            peer.shutdown().await
-        }
+    peer.write_u8(DRAINING).await?;
+    let deadline = served.io_deadline.unwrap_or(Duration::MAX);
+    match tokio::time::timeout(deadline, served.file_system.sync_all()).await {
+        Ok(Ok(())) => return peer.write_u8(COMMITTED).await,
+        Ok(Err(error)) => tracing::error!(%error, "failed to commit the changes for an unmount"),
+        Err(_) => tracing::error!("the changes for an unmount were not committed by the deadline"),
     }
+    peer.shutdown().await
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, ensure};
 use curve_api::file::MOUNT_MEMORY_MIN;
 use curve_attach::fuse::Session;
-use curve_attach::fuse_fs::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
+use curve_attach::fuse_fs::handover::{Claim, FORCE_SIGNAL, MountPoint, Process, Served};
 use curve_attach::fuse_fs::{self, Mount};
 use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FileSystemMetrics};
@@ -88,7 +88,8 @@ pub async fn run(
                 failed = MetricsPort::serve(port, registry) => Ok(failed?),
             }
         };
-        serve(session, &file_system, &mut claim, &forced, stopped).await
+        let served = Served { file_system: &file_system, io_deadline: options.io_deadline() };
+        serve(session, served, &mut claim, &forced, stopped).await
     };
     let served = served.await;
     let drain = async {
@@ -106,11 +107,12 @@ pub async fn run(
 /// Serves until `stopped` resolves or the mount ends. Then unmounts, unless the mount was fenced.
 async fn serve(
     mut session: Session,
-    file_system: &FileSystem,
+    served: Served<'_>,
     claim: &mut Claim,
     forced: &CancellationToken,
     stopped: impl Future<Output = Result<()>>,
 ) -> Result<()> {
+    let file_system = served.file_system;
     let ended = async {
         tokio::select! {
             outcome = stopped => outcome,
@@ -119,8 +121,7 @@ async fn serve(
             error = file_system.ended() => Err(error.into()),
         }
     };
-    let served = || session.is_connected().then_some(file_system);
-    let outcome = claim.answer_during(ended, served).await;
+    let outcome = claim.answer_during(ended, || session.is_connected().then_some(served)).await;
     if session.was_aborted() {
         forced.cancel();
     }
