@@ -1,9 +1,9 @@
 //! `cargo xtask test`: which stages run, and which of them run at the same time.
 //!
-//! The default run builds the programs, and runs the cluster suite. The playground and unit suites
-//! follow together, because playgrounds often wait for timers. Meanwhile the unit tests compile, and
-//! the simulator and the lints run, at low priority. The cluster and the playgrounds do not overlap,
-//! because together they need too much disk.
+//! The default run builds the programs, and runs the cluster suite and then the playground suite,
+//! which together would need too much disk and CPU time. Their servers use CPU time even while they
+//! wait, so all else runs at low priority: the build of the unit tests, the simulator and the lints,
+//! and after the cluster suite the unit tests.
 
 mod conformance;
 mod long;
@@ -132,7 +132,7 @@ impl<'a> Run<'a> {
         match part {
             Part::All { cluster } if self.selection.long => self.all_long_parts(cluster),
             Part::All { cluster } => self.all(cluster),
-            Part::Unit => self.unit(&self.build_unit_tests(Priority::Normal)?),
+            Part::Unit => self.unit(&self.build_unit_tests(Priority::Normal)?, Priority::Normal),
             Part::Playground => self.suite(&suites::PLAYGROUND, &self.build_programs()?).map(drop),
             Part::CsiSanity => self.suite(&suites::CSI_SANITY, &self.build_programs()?).map(drop),
             Part::EndToEnd => self.end_to_end(&self.start_cluster()?, &self.build_programs()?),
@@ -186,7 +186,7 @@ impl<'a> Run<'a> {
             });
             let on_cluster = on_cluster.map_or(Ok(()), join);
             let playground = scope.spawn(|| self.suite(&suites::PLAYGROUND, &e2e));
-            let unit = unit_tests.and_then(|binaries| self.unit(&binaries));
+            let unit = unit_tests.and_then(|binaries| self.unit(&binaries, Priority::Low));
             on_cluster.and(join(playground)).and(unit).and(join(background))
         })
     }
@@ -231,8 +231,9 @@ impl<'a> Run<'a> {
         self.report.stage(&name, build).map(drop)
     }
 
-    fn unit(&self, binaries: &Binaries) -> Result<()> {
-        self.suite(&suites::UNIT, binaries)?;
+    fn unit(&self, binaries: &Binaries, priority: Priority) -> Result<()> {
+        let command = self.suite_command(&suites::UNIT, binaries);
+        self.run_suite(&suites::UNIT, priority.apply(command))?;
         if self.selection.long && self.selection.name.is_none() {
             self.suite(&suites::RANDOM_CLUSTERS, binaries)?;
         }
